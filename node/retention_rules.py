@@ -1,6 +1,6 @@
 """Lists what a backup, a restore, a pruning, a new key and a withdrawal do to each file and table of a node.
 
-Backup, restore and pruning read this module. `tests/node/maintenance/test_fates.py` compares the rest with what a node
+Backup, restore and pruning read this module. `tests/node/maintenance/test_retention_rules.py` compares the rest with what a node
 does, and tests with whole nodes fail if a home has a file or a table that is missing here.
 
 A new key is that of `comity key renew`. A withdrawal is the end of a list's period, and the deletion of own files.

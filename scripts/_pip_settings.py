@@ -17,7 +17,7 @@ from pathlib import Path
 UV_INDEX_VARIABLES = ("UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_CONFIG_FILE")
 
 
-def pip_settings() -> dict[str, str]:
+def read_pip_settings() -> dict[str, str]:
     """Return pip's settings by bare name, the strongest source of each."""
     listing = subprocess.run(
         [sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True, check=False
@@ -35,19 +35,19 @@ def pip_settings() -> dict[str, str]:
     return sections["global"] | sections["install"] | sections[":env:"]
 
 
-def uv_has_an_index() -> bool:
+def is_uv_index_configured() -> bool:
     """Tell whether uv was told where packages come from by its own means."""
     config = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     files = (config / "uv" / "uv.toml", Path("/etc/uv/uv.toml"), Path("/etc/xdg/uv/uv.toml"))
     return any(os.environ.get(name) for name in UV_INDEX_VARIABLES) or any(file.is_file() for file in files)
 
 
-def uv_variables(settings: dict[str, str]) -> dict[str, str]:
+def build_uv_variables(settings: dict[str, str]) -> dict[str, str]:
     """Return what uv has to be told in order to fetch as pip would."""
     variables: dict[str, str] = {}
     if "cert" in settings and not os.environ.get("SSL_CERT_FILE"):
         variables["SSL_CERT_FILE"] = settings["cert"]
-    if uv_has_an_index():
+    if is_uv_index_configured():
         return variables
     if "index-url" in settings:
         variables["UV_DEFAULT_INDEX"] = settings["index-url"]
@@ -64,7 +64,7 @@ def uv_variables(settings: dict[str, str]) -> dict[str, str]:
 
 def main() -> None:
     """Print one `export` a line."""
-    for name, value in uv_variables(pip_settings()).items():
+    for name, value in build_uv_variables(read_pip_settings()).items():
         print(f"export {name}={shlex.quote(value)}")
 
 

@@ -14,12 +14,12 @@ def main() -> int:
         "--write", action="store_true", help="Regenerate the files. Any difference is a protocol change."
     )
     write = parser.parse_args().write
-    problems = golden.differences()
+    problems = golden.find_differences()
     for problem in problems:
         print(problem)
     if write:
-        golden.write()
-        print(f"tests/vectors: {len(golden.files())} files, {len(problems)} changed")
+        golden.write_files()
+        print(f"tests/vectors: {len(golden.generate_files())} files, {len(problems)} changed")
         return 0
     if problems:
         print("The generated records no longer match the golden vectors. If this is intentional, run:")

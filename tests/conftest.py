@@ -111,9 +111,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """What was imported stays, and is not looked through for garbage again and again."""
-    from shortcuts import take_shortcuts
+    from shortcuts import install_shortcuts
 
-    take_shortcuts()
+    install_shortcuts()
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
     gc.enable()
@@ -157,7 +157,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["no-gossip", "gossip"])
 def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """The nodes of `nodes.running` do not gossip, and in a slow case they do: nothing may depend on it."""
-    monkeypatch.setattr("nodes.GOSSIP", request.param)
+    monkeypatch.setattr("virtual_time_nodes.GOSSIP", request.param)
     return bool(request.param)
 
 

@@ -25,7 +25,7 @@ from comity.node.api.app import build_api_document
 from comity.node.cli.authority import mcp_server
 from comity.node.client.agent_schemas import TOOLS
 from comity.node.coalition import invitation_messages
-from surface import command_surface
+from surface import build_command_surface
 
 ROOT = Path(__file__).parents[1]
 SNAPSHOTS = ROOT / "tests" / "snapshots"
@@ -72,7 +72,7 @@ SERIALIZED_DATACLASSES = ()
 
 def test_cli_options_match_snapshot():
     assert_matches_snapshot(
-        "cli_options", (" ".join([name, *sorted(parts)]) for name, parts in command_surface().items())
+        "cli_options", (" ".join([name, *sorted(parts)]) for name, parts in build_command_surface().items())
     )
 
 

@@ -14,7 +14,7 @@ import duckdb
 import pandas as pd
 import pytest
 
-from houses import environment
+from in_process_nodes import build_clean_environment
 
 ROOT = Path(__file__).parents[1]
 EXAMPLES = ROOT / "examples"
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.xdist_group("examples")
 @contextmanager
 def run_example(name):
     """Run an example's script, and yield its working directory and its standard output."""
-    variables = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    variables = build_clean_environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     done = subprocess.run(
         [EXAMPLES / name / "run.sh"],
         env=variables,

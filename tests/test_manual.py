@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from browser import browsers
-from machine_tools import cannot
+from browser import launch_browser
 from manual import DOCS, ROOT, reference
 from manual.site import ZENSICAL, build_site
 from manual.words import count_words
+from system_tools import skip_or_fail_in_ci
 
 NAMED_BY_RELEASES = (
     *(
@@ -61,7 +61,7 @@ def has_anchor(page: str, anchor: str) -> bool:
 
 @pytest.mark.slow
 def test_the_reference_is_what_the_code_gives() -> None:
-    pages = reference.generated_pages()
+    pages = reference.generate_all_pages()
     outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
     assert outdated == [], "run scripts/docs --write"
     # Otherwise a written page could hide from the count of words.
@@ -109,7 +109,7 @@ def test_the_manual_keeps_no_diary() -> None:
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
     if not ZENSICAL.exists():
-        cannot("the generator of the site is missing: scripts/docs installs it")
+        skip_or_fail_in_ci("the generator of the site is missing: scripts/docs installs it")
     shutil.copy(ROOT / "mkdocs.yml", tmp_path)
     return tmp_path
 
@@ -171,8 +171,8 @@ async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path)
                 ).first.wait_for()
 
         try:
-            with browsers() as at, at.screen() as screen:
-                await screen.do(search)
+            with launch_browser() as at, at.open_session() as screen:
+                await screen.run_in_first_tab(search)
         finally:
             server.shutdown()
     assert [url for url in requested if not url.startswith(address)] == []

@@ -1,7 +1,7 @@
 """The same awkward tables go through every kind of step and store, under the rules of a real node.
 
 Each way has to leave the same values with the same classes, or give the same refusal.
-`tests/steps/permits/test_every_caller.py` has more tables, for the parts that need no node.
+`tests/steps/enforcement/test_enforcement_parity.py` has more tables, for the parts that need no node.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
 import dbt_locations
-from agents import agent, serving
+from agents import create_agent, create_query_member
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import NotFoundError
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.protocol.serialization.name_escaping import unescape_column_name
-from dagster_runs import failure
-from exec_runs import Bench
-from file_contents import text_of
-from following.stores import rows_at
-from lake_clinic import Stored
-from studies import on, policy, studies
-from warehouse_clinic import CODE, RULES, materialize, step
-from warehouses import warehouse_of
+from dagster_runs import get_step_failure
+from data_flow.stores import read_rows
+from exec_runs import ExecWorkspace
+from file_contents import extract_searchable_text
+from lake_clinic import LakeTable
+from study_coalitions import build_asset_rule, build_policy_toml, run_study_harness
+from warehouse_clinic import CODE, RULES, materialize_governed, open_step
+from warehouses import create_warehouse
 
 pytestmark = [
     pytest.mark.slow,
@@ -184,18 +184,18 @@ class Clinic:
 
     def __init__(self, node, folder):
         self.node, self.folder, self.data = node, folder, node.home / "data"
-        self.agent = agent(node, "--read", "**", "--asset", "out/**")
+        self.agent = create_agent(node, "--read", "**", "--asset", "out/**")
         for case in CASES:
-            with step(node, outputs=[f"raw/{case}"], store=self.data) as block:
+            with open_step(node, outputs=[f"raw/{case}"], store=self.data) as block:
                 block.write(f"raw/{case}", table_of(CASES[case].sql))
 
     def stored(self, path, name):
-        assert text_of(path).count(SECRET) == 0
-        return rows_at(path, name)
+        assert extract_searchable_text(path).count(SECRET) == 0
+        return read_rows(path, name)
 
     def step(self, case, name, value=None, **place):
         output = comity.Asset(f"out/{name}", **place)
-        with step(self.node, inputs=[f"raw/{case}"], outputs=[output], store=self.data) as block:
+        with open_step(self.node, inputs=[f"raw/{case}"], outputs=[output], store=self.data) as block:
             block.write(output.name, block.read(f"raw/{case}", pa.Table) if value is None else value)
 
     def step_files(self, case, name):
@@ -213,7 +213,7 @@ class Clinic:
         return load().to_pylist()
 
     def lake(self, case, name, form):
-        stored = Stored(form, self.folder, name)
+        stored = LakeTable(form, self.folder, name)
         if CASES[case].older:
             stored.write(table_of(CASES[case].older))
         return stored
@@ -221,14 +221,14 @@ class Clinic:
     def step_delta(self, case, name, form="delta"):
         stored = self.lake(case, name, form)
         self.step(case, name, load=stored.load, save=stored.write)
-        assert SECRET not in "".join(map(text_of, stored.files()))
-        return stored.table().to_pylist()
+        assert SECRET not in "".join(map(extract_searchable_text, stored.list_data_files()))
+        return stored.read_table().to_pylist()
 
     def step_iceberg(self, case, name):
         return self.step_delta(case, name, "iceberg")
 
     def query_duckdb(self, case, name, dialect="duckdb"):
-        warehouse, sql = warehouse_of(dialect), in_duckdb(CASES[case].sql)
+        warehouse, sql = create_warehouse(dialect), in_duckdb(CASES[case].sql)
         if dialect == "postgresql":
             warehouse.run(*(f"create type {{s}}.{kind} as {body}" for kind, body in TYPES.items()))
             sql = re.sub(r"::(pair|wards)", r"::{s}.\1", CASES[case].sql)
@@ -240,7 +240,7 @@ class Clinic:
         return self.query_duckdb(case, name, "postgresql")
 
     def query_spark(self, case, name):
-        warehouse = warehouse_of("spark")
+        warehouse = create_warehouse("spark")
         warehouse.connection().createDataFrame(table_of(CASES[case].sql).to_pandas()).createOrReplaceTempView(
             f"given_{name}"
         )
@@ -248,7 +248,7 @@ class Clinic:
         return [dict(zip(warehouse.columns(name), row, strict=True)) for row in warehouse.rows(name)]
 
     def frame_saved(self, case, name):
-        spark, path = warehouse_of("spark").connection(), str(self.folder / name)
+        spark, path = create_warehouse("spark").connection(), str(self.folder / name)
         frame = spark.createDataFrame(table_of(CASES[case].sql).to_pandas())
         self.step(
             case,
@@ -267,9 +267,9 @@ class Clinic:
         ins = {"given": dg.AssetIn(["raw", case])}
         asset = dg.asset(key=["out", name], ins=ins, io_manager_key="out", metadata=metadata)(made)
         resources = {"io_manager": GovernedFilesIOManager(base=str(self.data)), "out": manager}
-        result = materialize(self.node, [dg.AssetSpec(["raw", case]), asset], resources=resources)
+        result = materialize_governed(self.node, [dg.AssetSpec(["raw", case]), asset], resources=resources)
         if not result.success:
-            raise RefusedError(failure(result, f"out__{name}")[0])
+            raise RefusedError(get_step_failure(result, f"out__{name}")[0])
 
     def dagster_files(self, case, name):
         self.dagster(case, name, GovernedFilesIOManager(base=str(self.data)), pd.DataFrame)
@@ -292,10 +292,10 @@ class Clinic:
             root_uri=str(self.folder), storage_options=LocalConfig(), schema="lake"
         )
         self.dagster(case, name, manager, mode="append")
-        return stored.table().to_pylist()
+        return stored.read_table().to_pylist()
 
     def command(self, case, name):
-        bench = Bench(self.folder / name, self.node.home)
+        bench = ExecWorkspace(self.folder / name, self.node.home)
         bench.intent.write_text(
             f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n'
             f'[inputs.given]\nasset = "raw/{case}"\nfile = "{self.data}/raw/{case}.parquet"\n'
@@ -310,7 +310,7 @@ class Clinic:
         return self.stored(bench.own / "made.parquet", name)
 
     def agents_query(self, case, name):
-        answer = self.agent.call("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
+        answer = self.agent.call_tool("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
         if answer["outcome"] not in ("execute", "restrict", "done"):
             raise RefusedError(answer)
         return self.stored(self.node.home / f"results/out/{name}.parquet", name)
@@ -321,7 +321,7 @@ class Clinic:
             self.node.version(f"out/{name}")
         except NotFoundError:
             raise RefusedError(*re.findall(rf"out/{name}\b.*", log)) from None
-        return rows_at(self.folder / "dbt/study.duckdb", name)
+        return read_rows(self.folder / "dbt/study.duckdb", name)
 
     @cached_property
     def dbt_log(self):
@@ -342,8 +342,10 @@ class Clinic:
                 if case.older:
                     connection.execute(f"create table main_out.{name}_by_dbt as {case.older}")
         with pytest.MonkeyPatch.context() as patched, dg.DagsterInstance.ephemeral() as instance:
-            dbt_locations.fork_dbt(patched)
-            project = dbt_locations.definitions(dbt_locations.write_project(self.folder / "dbt", files))
+            dbt_locations.use_forked_dbt(patched)
+            project = dbt_locations.build_dbt_definitions(
+                dbt_locations.write_project(self.folder / "dbt", files)
+            )
             project = govern(project, home=self.node.home, code_root=CODE, purpose="study")
             result = dg.materialize(
                 project.assets, resources=project.resources, instance=instance, raise_on_error=False
@@ -418,7 +420,9 @@ REDUCED_BY_DBT = {
 @pytest.fixture(scope="module")
 def clinic(tmp_path_factory):
     rules = "".join(
-        on(f"out/{name}_by_*", f'@mode("restrict") @reason("masked") @obliges("{case.obligations}")')
+        build_asset_rule(
+            f"out/{name}_by_*", f'@mode("restrict") @reason("masked") @obliges("{case.obligations}")'
+        )
         for name, case in CASES.items()
         if case.obligations
     )
@@ -427,10 +431,10 @@ def clinic(tmp_path_factory):
         for name, case in EXPORTS.items()
         for way in (*APPENDING, *REPLACING, *IN_SPARK)
     }
-    text = policy(exports | {"*/out/**": "released", "*/raw/**": "health"}, more=CLASSES)
-    with studies() as here:
-        node = serving(here)
-        here.found("home", [node], f'closed = ["outgoing"]\n{text}', RULES + PERSONAL_RULE + rules)
+    text = build_policy_toml(exports | {"*/out/**": "released", "*/raw/**": "health"}, more=CLASSES)
+    with run_study_harness() as here:
+        node = create_query_member(here)
+        here.create_coalition("home", [node], f'closed = ["outgoing"]\n{text}', RULES + PERSONAL_RULE + rules)
         yield Clinic(node, tmp_path_factory.mktemp("stores"))
 
 

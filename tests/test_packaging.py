@@ -22,11 +22,11 @@ from pathlib import Path
 
 import pytest
 
-from example_project import list_columns
-from houses import short_folder
-from local_nodes import processes
+from example_project import add_column_allowlist
+from in_process_nodes import create_short_temp_dir
+from local_nodes import find_local_node_pids
 from terminal import Terminal
-from transcripts import Written, steps_of
+from transcripts import DocumentedFile, iter_page_steps
 
 ROOT = Path(__file__).resolve().parents[1]
 ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
@@ -190,13 +190,13 @@ def with_tables(installation: Installation) -> Path:
 
 @pytest.fixture
 def terminal(with_tables: Path) -> Iterator[Terminal]:
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         (place / "project").mkdir()
         shell = Terminal(place / "project")
         shell.type(f"export PATH={with_tables}:$PATH XDG_STATE_HOME={place}/state")
         yield shell
         shell.close()
-        for pid in processes(place):
+        for pid in find_local_node_pids(place):
             os.kill(pid, signal.SIGKILL)
 
 
@@ -213,13 +213,13 @@ shutil.copy(os.environ["COMITY_INPUT_EXPORT"], os.environ["COMITY_OUTPUT_AGAIN"]
 
 def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
     example = (ROOT / "docs/python.md").read_text().partition("## How a step runs")[0]
-    for step in steps_of(example):
-        if isinstance(step, Written):
+    for step in iter_page_steps(example):
+        if isinstance(step, DocumentedFile):
             (terminal.folder / step.name).write_text(step.text)
         else:
             step.require_shown(terminal.type(step.command))
             if "policy template" in step.command:
-                list_columns(example, terminal.folder / "comity/policy.toml")
+                add_column_allowlist(example, terminal.folder / "comity/policy.toml")
     assert not (terminal.folder / "data").exists()
 
     terminal.type(f"export COMITY_HOME={terminal.folder.parent}/home")

@@ -27,8 +27,8 @@ from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.exchange.frames import FeedFrame, encode_frame
 from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.serialization.kinds import KINDS
-from stories import Pooled
-from world import INSTITUTE, NORTH
+from lineage_scenarios import PooledScenario
+from memory_coalition import INSTITUTE, NORTH
 
 ROOT = Path(__file__).resolve().parents[1]
 SPEC = ROOT / "docs" / "spec"
@@ -493,8 +493,8 @@ def test_example_roots_have_the_fingerprint_of_the_page() -> None:
 
 def test_example_decision_and_bundle_are_those_of_the_story() -> None:
     """Ids, numbers and sizes of the examples; what a decision says is told by other tests."""
-    story = Pooled.told()
-    bundle = story.bundle()
+    story = PooledScenario.build()
+    bundle = story.export_lineage_bundle()
     page = (SPEC / "bundle.md").read_text(encoding="utf-8").partition("## Example")[2].partition("\n## ")[0]
     assert f"{len(bundle.records)} records, {len(bundle.to_bytes()):,} bytes" in page
     assert f"targets: [{bundle.targets[0].hex()[:8]}...]" in page

@@ -4,7 +4,7 @@ The gates in Dagster's own functions, and everything of steps and definitions th
 
 No public hook of Dagster runs before every step, so the function of each op is replaced in place. `version_check`
 checks that Dagster has the names. Tests fail if a new Dagster uses them differently
-(tests/dagster_bridge/dagster_facts/test_canaries.py). Tested with Dagster 1.12.0 and 1.13.
+(tests/dagster_bridge/introspection/test_canaries.py). Tested with Dagster 1.12.0 and 1.13.
 """
 
 from __future__ import annotations

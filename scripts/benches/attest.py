@@ -18,9 +18,9 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 
-import made_evidence
-import made_tpm
-from benches.figures import figure, lines, machine
+import fake_tpm
+import synthetic_evidence
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_collateral
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import VerifierContext
@@ -38,77 +38,89 @@ CACHES = (
 )  # noqa: SLF001
 
 
-def cases(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierContext]]:
-    root = made_tpm.ROOT
+def build_evidence_samples(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierContext]]:
+    root = fake_tpm.ROOT
     by_kind = {
         "tpm2": (
-            made_tpm.MadeTpm().generate_quote(NONCE),
+            fake_tpm.FakeTpm().generate_quote(NONCE),
             VerifierContext(T, NONCE, (root.certificate,), frozenset({root.digest})),
         )
     }
     if not vectors.is_dir():
-        samples = (make(NONCE, T) for make in (made_evidence.snp, made_evidence.tdx, made_evidence.nitro))
-        return by_kind | {sample.kind: (sample.quoted, sample.given(T, NONCE)) for sample in samples}
+        samples = (
+            make(NONCE, T)
+            for make in (synthetic_evidence.snp, synthetic_evidence.tdx, synthetic_evidence.nitro)
+        )
+        return by_kind | {
+            sample.kind: (sample.quoted, sample.build_verifier_context(T, NONCE)) for sample in samples
+        }
 
-    def read(name: str) -> bytes:
+    def read_vector(name: str) -> bytes:
         return (vectors / name).read_bytes()
 
     amd, document = (
-        VerifierContext(T, None, (read("snp/milan_cert_chain.pem"),)),
-        read("nitro/attestation_2.bin"),
+        VerifierContext(T, None, (read_vector("snp/milan_cert_chain.pem"),)),
+        read_vector("nitro/attestation_2.bin"),
     )
     return by_kind | {
-        "snp": (HardwareEvidence(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
+        "snp": (
+            HardwareEvidence(read_vector("snp/milan2_report.bin"), (read_vector("snp/milan2_vcek.der"),)),
+            amd,
+        ),
         "snp_vtpm": (
-            HardwareEvidence(read("azure_snp_vtpm/evidence_v1.json")),
+            HardwareEvidence(read_vector("azure_snp_vtpm/evidence_v1.json")),
             VerifierContext(1_790_000_000, None, amd.endorsements),
         ),
         "tdx": (
-            HardwareEvidence(read("tdx/dcap_quote.dat")),
-            VerifierContext(T, None, (read("tdx/dcap_quote_collateral.json"),)),
+            HardwareEvidence(read_vector("tdx/dcap_quote.dat")),
+            VerifierContext(T, None, (read_vector("tdx/dcap_quote_collateral.json"),)),
         ),
         "nitro": (HardwareEvidence(document), VerifierContext(nitro.read_document_timestamp(document))),
     }
 
 
-def bare_ec(key: EcKey, r: int, s: int, data: bytes, sha: int) -> None:
+def verify_raw_ecdsa(key: EcKey, r: int, s: int, data: bytes, sha: int) -> None:
     loaded = ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key.bits], key.point)
     loaded.verify(utils.encode_dss_signature(r, s), data, ec.ECDSA(HASHES[sha]))
 
 
-def bare_rsa(key: RsaKey, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> None:
+def verify_raw_rsa(key: RsaKey, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> None:
     scheme = padding.PKCS1v15() if salt is None else padding.PSS(padding.MGF1(HASHES[sha]), salt)
     rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().verify(signature, data, scheme, HASHES[sha])
 
 
-def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
+def capture_signature_checks(work: Callable[[], object]) -> list[Callable[[], None]]:
     """Return the distinct signature checks that succeed in `work`, as bare calls. Other checks are overhead."""
     checks: dict[object, Callable[[], None]] = {}
 
-    def noting(original: Callable[..., bool], bare: Callable[..., None]) -> Callable[..., bool]:
-        def verifies(*arguments: Any, **named: Any) -> bool:
-            if good := original(*arguments, **named):
+    def wrap_verifier(original: Callable[..., bool], bare: Callable[..., None]) -> Callable[..., bool]:
+        def verify_and_record(*arguments: Any, **named: Any) -> bool:
+            if is_valid := original(*arguments, **named):
                 checks[arguments] = partial(bare, *arguments, **named)
-            return good
+            return is_valid
 
-        return verifies
+        return verify_and_record
 
     originals = EcKey.is_valid_signature, RsaKey.is_valid_signature
-    EcKey.is_valid_signature, RsaKey.is_valid_signature = map(noting, originals, (bare_ec, bare_rsa))
+    EcKey.is_valid_signature, RsaKey.is_valid_signature = map(
+        wrap_verifier, originals, (verify_raw_ecdsa, verify_raw_rsa)
+    )
     work()
     EcKey.is_valid_signature, RsaKey.is_valid_signature = originals
     return list(checks.values())
 
 
-def one_round(work: Callable[[], object], floor: list[Callable[[], None]], calls: int) -> dict[str, float]:
+def measure_round(
+    work: Callable[[], object], floor: list[Callable[[], None]], calls: int
+) -> dict[str, float]:
     """Return the microseconds of a call. The three take turns, so that the machine's load is the same for all."""
     spent = {"cold": 0.0, "warm": 0.0, "floor": 0.0}
     for _ in range(calls):
         for cached in CACHES:
             cached.cache_clear()
-        for name, works in (("cold", [work]), ("warm", [work]), ("floor", floor)):
+        for name, functions in (("cold", [work]), ("warm", [work]), ("floor", floor)):
             began = time.process_time()
-            for call in works:
+            for call in functions:
                 call()
             spent[name] += 1e6 * (time.process_time() - began) / calls
     return spent
@@ -121,27 +133,27 @@ def main() -> None:
     parser.add_argument("--calls", type=int, default=30, help="verifications in a round")
     options = parser.parse_args()
     load, vectors = os.getloadavg()[0], Path(os.environ.get("COMITY_VECTORS") or "../shared/vectors")
-    taken: dict[str, list[float]] = {}
+    samples: dict[str, list[float]] = {}
     counts: dict[str, int] = {}
-    for kind, case in cases(vectors).items():
+    for kind, case in build_evidence_samples(vectors).items():
         work = partial(verify_evidence, kind, *case)
         assert work().tier >= 2, work().limiting_line  # noqa: PLR2004
-        floor = signatures_of(work)
+        floor = capture_signature_checks(work)
         counts[kind] = len(floor)
         for _ in range(options.rounds):
-            for name, spent in one_round(work, floor, options.calls).items():
-                taken.setdefault(f"{kind} {name}", []).append(spent)
-    described = machine(load, options.rounds, taken)
-    median = {name: spread[1] for name, spread in described["spread"].items()}
-    figures = [
-        figure(f"{kind} {name}", median[f"{kind} {name}"], "us", median[f"{kind} floor"])
+            for name, spent in measure_round(work, floor, options.calls).items():
+                samples.setdefault(f"{kind} {name}", []).append(spent)
+    machine_info = describe_machine(load, options.rounds, samples)
+    median = {name: spread[1] for name, spread in machine_info["spread"].items()}
+    metrics = [
+        build_metric(f"{kind} {name}", median[f"{kind} {name}"], "us", median[f"{kind} floor"])
         for kind in counts
         for name in ("cold", "warm")
     ]
     if not options.json:
-        print(lines(figures))
+        print(format_metrics(metrics))
     facts = {"genuine": vectors.is_dir(), "signatures": counts}
-    print(json.dumps({"bench": "attest", "machine": described, **facts, "figures": figures}))
+    print(json.dumps({"bench": "attest", "machine": machine_info, **facts, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -18,19 +18,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from benches.bridge import Coalition
-from benches.figures import figure, lines, machine
-from benches.grow import DECIDED_S, decide_and_make
-from benches.past import add_past, store_of
+from benches.figures import build_metric, describe_machine, format_metrics
+from benches.grow import DECISION_TIMEOUT_S, run_small_step
+from benches.past import add_past_decisions, get_store_path
 from comity.node.client import NodeClient
 from comity.node.store.snapshot import write_store_snapshot
-from houses import short_folder
+from in_process_nodes import create_short_temp_dir
 
 
-def audit(home: Path, out: Path, rows: int) -> tuple[float, float]:
+def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, float]:
     """The seconds and the largest memory of the whole command."""
-    words = [Path(sys.executable).with_name("comity"), "audit", "--purpose", "survival_study", "--json"]
+    argv = [Path(sys.executable).with_name("comity"), "audit", "--purpose", "survival_study", "--json"]
     began = time.perf_counter()
-    with subprocess.Popen([*words, "--home", home, "--out", out], stdout=subprocess.PIPE) as process:
+    with subprocess.Popen([*argv, "--home", home, "--out", out], stdout=subprocess.PIPE) as process:
         peak_kb, status = 0, Path(f"/proc/{process.pid}/status")
         # The figure that the kernel gives at the end includes the memory of this process, from before the start.
         while True:
@@ -39,11 +39,11 @@ def audit(home: Path, out: Path, rows: int) -> tuple[float, float]:
             with suppress(subprocess.TimeoutExpired):
                 summary = json.loads(process.communicate(timeout=0.05)[0])
                 break
-    taken = time.perf_counter() - began
+    elapsed_s = time.perf_counter() - began
     if (summary.get("rows"), summary.get("rows_unproved"), summary.get("complete")) != (rows, 0, True):
         raise SystemExit(f"the report is not whole: {summary}")
     shutil.rmtree(out)
-    return taken, peak_kb * 1024 / 1e6
+    return elapsed_s, peak_kb * 1024 / 1e6
 
 
 def main() -> None:
@@ -53,36 +53,38 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=100_000, help="decisions")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    taken: dict[str, list[float]] = {"audit": [], "audit_mb": [], "copy": []}
-    with short_folder() as place:
-        coalition = Coalition(place)
+    samples: dict[str, list[float]] = {"audit": [], "audit_mb": [], "copy": []}
+    with create_short_temp_dir() as folder:
+        coalition = Coalition(folder)
         try:
             coalition.start()
             home = coalition.homes[0]
-            coalition.equip(home)
-            decide_and_make(NodeClient.from_directory(home.path, timeout_s=DECIDED_S), "plain/model", "model")
+            coalition.issue_automation_credential(home)
+            run_small_step(
+                NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S), "plain/model", "model"
+            )
             coalition.stop(0)
-            add_past(coalition.homes, 0, options.size - 1)
-            coalition.restart(0)
+            add_past_decisions(coalition.homes, 0, options.size - 1)
+            coalition.restart_and_wait_until_voting(0)
             for _ in range(options.rounds):
                 began = time.perf_counter()
-                write_store_snapshot(store_of(home), place / "copy")
-                taken["copy"].append(time.perf_counter() - began)
-                (place / "copy").unlink()
-                seconds, mb = audit(home.path, place / "report", options.size)
-                taken["audit"].append(seconds)
-                taken["audit_mb"].append(mb)
+                write_store_snapshot(get_store_path(home), folder / "copy")
+                samples["copy"].append(time.perf_counter() - began)
+                (folder / "copy").unlink()
+                seconds, mb = measure_audit_command(home.path, folder / "report", options.size)
+                samples["audit"].append(seconds)
+                samples["audit_mb"].append(mb)
         finally:
             coalition.close()
-    described = machine(load, options.rounds, taken)
-    middle = {name: values[1] for name, values in described["spread"].items()}
-    figures = [
-        figure("audit", middle["audit"], "s", middle["copy"]),
-        figure("audit_mb", middle["audit_mb"], "MB", None),
+    machine_info = describe_machine(load, options.rounds, samples)
+    medians = {name: values[1] for name, values in machine_info["spread"].items()}
+    metrics = [
+        build_metric("audit", medians["audit"], "s", medians["copy"]),
+        build_metric("audit_mb", medians["audit_mb"], "MB", None),
     ]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "audit", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "audit", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

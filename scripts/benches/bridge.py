@@ -30,20 +30,27 @@ from pathlib import Path
 from typing import Any, Final
 
 from benches import bridge_launched, bridge_local, bridge_shapes
-from benches.coalition import names, rules
-from benches.figures import figure, lines, machine
+from benches.coalition import build_cedar_rules, generate_member_names
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.node.client import NodeClient, NodeError
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.limits import START_MARGIN_S
-from houses import draft, hand_of, join, make_member, short_folder, sign
-from ports import free_ports
-from world import policy_body, taxonomy_body
+from in_process_nodes import (
+    create_member,
+    create_short_temp_dir,
+    create_signing_context,
+    draft_test_coalition,
+    join_coalition,
+    sign_coalition_file,
+)
+from memory_coalition import build_policy_body, build_taxonomy_body
+from ports import find_free_ports
 
 MEMBERS: Final = 4
 SIZES: Final = {"1mb": 1_000_000, "100mb": 100_000_000}
-READY_S: Final = 120.0
-LOOK_EVERY_S: Final = 0.1
+READY_TIMEOUT_S: Final = 120.0
+POLL_INTERVAL_S: Final = 0.1
 
 
 class Coalition:
@@ -52,14 +59,14 @@ class Coalition:
     def __init__(self, place: Path, members: int = MEMBERS) -> None:
         self._place = place
         self.homes = [
-            make_member(place, name, listen=f"127.0.0.1:{port}")
-            for name, port in zip(names(members), free_ports(members), strict=True)
+            create_member(place, name, listen=f"127.0.0.1:{port}")
+            for name, port in zip(generate_member_names(members), find_free_ports(members), strict=True)
         ]
-        file = draft(self.homes, policy_body(rules()), taxonomy_body())
+        file = draft_test_coalition(self.homes, build_policy_body(build_cedar_rules()), build_taxonomy_body())
         for home in self.homes:
-            file = sign(file, home)
+            file = sign_coalition_file(file, home)
         for home in self.homes:
-            join(file, home)
+            join_coalition(file, home)
         self._processes: list[subprocess.Popen[str]] = []
         self.environment: Mapping[str, str] | None = None
         """The environment of the nodes that start next, if it is not that of this process."""
@@ -67,33 +74,33 @@ class Coalition:
     def start(self) -> None:
         """Start the nodes, and wait until all are connected and vote."""
         for home in self.homes:
-            self._processes.append(self._launched(home))
+            self._processes.append(self._launch_node(home))
         for process in self._processes:
-            self._until_ready(process)
+            self._wait_until_ready(process)
         for home in self.homes:
-            self._until_votes(home)
+            self._wait_until_voting(home)
 
-    def restart(self, index: int) -> float:
+    def restart_and_wait_until_voting(self, index: int) -> float:
         """Stop one node, start it again, and wait until it votes. Returns the seconds until it was ready."""
-        took = self.start_again(index)
-        self._until_votes(self.homes[index])
-        return took
+        startup_s = self.restart_node(index)
+        self._wait_until_voting(self.homes[index])
+        return startup_s
 
-    def start_again(self, index: int) -> float:
+    def restart_node(self, index: int) -> float:
         """Stop one node, and start it again. Returns the seconds until it was ready."""
         self.stop(index)
         began = time.monotonic()
-        self._processes[index] = self._launched(self.homes[index])
-        self._until_ready(self._processes[index])
+        self._processes[index] = self._launch_node(self.homes[index])
+        self._wait_until_ready(self._processes[index])
         return time.monotonic() - began
 
     def stop(self, index: int) -> None:
         """Stop one node, and wait until it has ended. A node that was stopped before stays so."""
         process = self._processes[index]
         process.terminate()
-        process.wait(timeout=READY_S)
+        process.wait(timeout=READY_TIMEOUT_S)
 
-    def _launched(self, home: NodeDirectory) -> subprocess.Popen[str]:
+    def _launch_node(self, home: NodeDirectory) -> subprocess.Popen[str]:
         program = str(Path(sys.executable).with_name("comity"))
         with (self._place / f"{home.path.name}.log").open("a") as log:
             return subprocess.Popen(
@@ -104,36 +111,38 @@ class Coalition:
                 text=True,
             )
 
-    def _until_ready(self, process: subprocess.Popen[str]) -> None:
+    def _wait_until_ready(self, process: subprocess.Popen[str]) -> None:
         line = process.stdout.readline() if process.stdout is not None else ""
         if '"ready"' not in line:
             raise SystemExit(f"a node is not ready: {line}")
 
-    def _until_votes(self, home: NodeDirectory) -> None:
-        self._until(lambda status: status["reachable"] == len(self.homes), home, "is not connected")
-        self._until(lambda status: status["now"] > status["started"] + START_MARGIN_S, home, "does not vote")
+    def _wait_until_voting(self, home: NodeDirectory) -> None:
+        self._wait_for_status(lambda status: status["reachable"] == len(self.homes), home, "is not connected")
+        self._wait_for_status(
+            lambda status: status["now"] > status["started"] + START_MARGIN_S, home, "does not vote"
+        )
 
     @property
     def pids(self) -> list[int]:
         """The processes of the nodes, in the order of `homes`."""
         return [process.pid for process in self._processes]
 
-    def equip(self, home: NodeDirectory) -> None:
+    def issue_automation_credential(self, home: NodeDirectory) -> None:
         """Publish the credential under which the node requests automated work."""
-        wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-        record, _ = sign_credential(hand_of(home), wish)
+        options = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
+        record, _ = sign_credential(create_signing_context(home), options)
         NodeClient.from_directory(home.path, "operator").submit_record(record.to_bytes())
 
-    def _until(self, holds: Callable[[Any], bool], home: NodeDirectory, what: str) -> None:
-        deadline = time.monotonic() + READY_S
+    def _wait_for_status(self, holds: Callable[[Any], bool], home: NodeDirectory, what: str) -> None:
+        deadline = time.monotonic() + READY_TIMEOUT_S
         while time.monotonic() < deadline:
             try:
                 if holds(NodeClient.from_directory(home.path, "reader").get_status()):
                     return
             except NodeError:
                 pass  # not up yet: asked again until the deadline
-            time.sleep(LOOK_EVERY_S)
-        raise SystemExit(f"the node of {home.path.name} {what} after {READY_S:.0f} s")
+            time.sleep(POLL_INTERVAL_S)
+        raise SystemExit(f"the node of {home.path.name} {what} after {READY_TIMEOUT_S:.0f} s")
 
     def close(self) -> None:
         for process in self._processes:
@@ -145,7 +154,7 @@ class Coalition:
                 process.kill()
 
 
-class Jobs:
+class JobRunner:
     """Runs of the job, governed and ungoverned. Each kind has its own folder and Dagster instance.
 
     Args:
@@ -160,7 +169,7 @@ class Jobs:
     def run(self, kind: str, asset: str, size: int, program: str = "bridge_job") -> dict[str, Any]:
         base, instance = self._place / f"{kind}-files", self._place / f"{kind}-dagster"
         instance.mkdir(exist_ok=True)
-        done = subprocess.run(
+        result = subprocess.run(
             [
                 *(sys.executable, "-P", "-m", f"benches.{program}", kind, asset, str(size)),
                 *(str(base), str(instance), "--home", self._home),
@@ -170,13 +179,17 @@ class Jobs:
             text=True,
             check=False,
         )
-        if done.returncode != 0:
-            raise SystemExit(f"{kind} {asset} of {size} failed:\n{done.stderr[-4000:]}{done.stdout[-4000:]}")
-        measurement: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+        if result.returncode != 0:
+            raise SystemExit(
+                f"{kind} {asset} of {size} failed:\n{result.stderr[-4000:]}{result.stdout[-4000:]}"
+            )
+        measurement: dict[str, Any] = json.loads(result.stdout.splitlines()[-1])
         return measurement
 
 
-def measure(jobs: Jobs, size: int, rounds: int, progress: Callable[[str], None]) -> dict[str, list[float]]:
+def measure_step_times(
+    jobs: JobRunner, size: int, rounds: int, progress: Callable[[str], None]
+) -> dict[str, list[float]]:
     """Seconds of the step and of the run, governed and plain, by turns."""
     times: dict[str, list[float]] = {
         f"{what}_{kind}": [] for what in ("step", "run") for kind in ("governed", "plain")
@@ -196,10 +209,10 @@ def measure(jobs: Jobs, size: int, rounds: int, progress: Callable[[str], None])
     return times
 
 
-def figures_of(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
+def build_overhead_metrics(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
     """The medians of governed runs, each with the median of its floor."""
     return [
-        figure(
+        build_metric(
             name.removesuffix("_plain"),
             statistics.median(times[name.replace("_plain", "_governed")]),
             "s",
@@ -210,7 +223,7 @@ def figures_of(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
     ]
 
 
-def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
+def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/bench bridge", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
     parser.add_argument("--rounds", type=int, default=10, help="runs of each kind")
@@ -235,40 +248,44 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    options = _options(arguments)
+    options = _parse_arguments(arguments)
 
-    def progress(text: str) -> None:
+    def print_progress(text: str) -> None:
         print(f"  {text}", file=sys.stderr, flush=True)
 
     load = os.getloadavg()[0]
-    with short_folder() as place, contextlib.ExitStack() as started:
+    with create_short_temp_dir() as folder, contextlib.ExitStack() as cleanup:
         home = None
         if options.members == 1:
-            started.callback(bridge_local.end_node, place)
-            jobs = Jobs(place, "", bridge_local.project(place, ruled=not options.no_rules))
+            cleanup.callback(bridge_local.kill_local_node, folder)
+            jobs = JobRunner(
+                folder, "", bridge_local.create_local_project(folder, ruled=not options.no_rules)
+            )
         else:
-            coalition = Coalition(place, options.members)
-            started.callback(coalition.close)
-            progress(f"starting {options.members} nodes")
+            coalition = Coalition(folder, options.members)
+            cleanup.callback(coalition.close)
+            print_progress(f"starting {options.members} nodes")
             coalition.start()
             home = coalition.homes[0]
-            coalition.equip(home)
-            jobs = Jobs(place, str(home.path))
+            coalition.issue_automation_credential(home)
+            jobs = JobRunner(folder, str(home.path))
         sizes = {"days": options.days, "dbt_build": options.models}
-        shapes = {shape: sizes.get(shape, bridge_shapes.SMALL) for shape in options.shapes}
-        times = bridge_shapes.measure(jobs.run, shapes, options.rounds, progress)
+        shapes = {shape: sizes.get(shape, bridge_shapes.SMALL_ASSET_COUNT) for shape in options.shapes}
+        times = bridge_shapes.measure_workloads(jobs.run, shapes, options.rounds, print_progress)
         for name in options.sizes:
-            taken = measure(jobs, SIZES[name], options.rounds, progress)
+            samples = measure_step_times(jobs, SIZES[name], options.rounds, print_progress)
             for kind in ("governed", "plain"):
-                times |= {f"{what}_{name}_{kind}": taken[f"{what}_{kind}"] for what in ("step", "run")}
+                times |= {f"{what}_{name}_{kind}": samples[f"{what}_{kind}"] for what in ("step", "run")}
         # A local node has no launch gate.
         if home is not None and not options.no_launched:
-            times |= bridge_launched.measure(place, home, options.rounds, progress)
-    figures = figures_of(times)
+            times |= bridge_launched.measure_launched_runs(folder, home, options.rounds, print_progress)
+    metrics = build_overhead_metrics(times)
     if not options.json:
-        print(lines(figures))
+        print(format_metrics(metrics))
     print(
-        json.dumps({"bench": "bridge", "machine": machine(load, options.rounds, times), "figures": figures})
+        json.dumps(
+            {"bench": "bridge", "machine": describe_machine(load, options.rounds, times), "figures": metrics}
+        )
     )
 
 

@@ -10,26 +10,31 @@ from typing import Final
 import dagster as dg
 
 from benches.bridge_job import COLUMNS
-from dbt_locations import OFFLINE, definitions, know_dbt_version, write_project
+from dbt_locations import UNREACHABLE_PROXY, build_dbt_definitions, stub_dbt_version, write_project
 
-READERS: Final = 5
+DEPENDENTS_PER_MODEL: Final = 5
 """Models that read each model."""
-FIRST: Final = "{{ config(schema='plain', materialized='table') }} select COLUMNS from range(100)"
-NEXT: Final = "{{ config(schema='plain', materialized='table') }} select * from {{ ref('ABOVE') }}"
+ROOT_MODEL_SQL: Final = "{{ config(schema='plain', materialized='table') }} select COLUMNS from range(100)"
+DOWNSTREAM_MODEL_SQL: Final = (
+    "{{ config(schema='plain', materialized='table') }} select * from {{ ref('ABOVE') }}"
+)
 
 
-def project(folder: Path, models: int) -> dg.Definitions:
+def load_dbt_definitions(folder: Path, models: int) -> dg.Definitions:
     """The definitions of a project with this many models. It is written and parsed once."""
-    os.environ["HTTPS_PROXY"] = OFFLINE
-    know_dbt_version()
+    os.environ["HTTPS_PROXY"] = UNREACHABLE_PROXY
+    stub_dbt_version()
     manifest = folder / "target/manifest.json"
     if not manifest.exists():
-        write_project(folder, dict(_files(models)))
-    return definitions(manifest)
+        write_project(folder, dict(_iter_model_files(models)))
+    return build_dbt_definitions(manifest)
 
 
-def _files(models: int) -> Iterator[tuple[str, str]]:
+def _iter_model_files(models: int) -> Iterator[tuple[str, str]]:
     columns = ", ".join(f"range as {name}" for name in COLUMNS)
-    yield "models/small_0.sql", FIRST.replace("COLUMNS", columns)
+    yield "models/small_0.sql", ROOT_MODEL_SQL.replace("COLUMNS", columns)
     for number in range(1, models):
-        yield f"models/small_{number}.sql", NEXT.replace("ABOVE", f"small_{(number - 1) // READERS}")
+        yield (
+            f"models/small_{number}.sql",
+            DOWNSTREAM_MODEL_SQL.replace("ABOVE", f"small_{(number - 1) // DEPENDENTS_PER_MODEL}"),
+        )

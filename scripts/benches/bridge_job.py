@@ -32,48 +32,48 @@ PURPOSE = "survival_study"
 WAIT_S = 30.0
 
 
-class PlainFiles(dg.ConfigurableIOManager):
+class UngovernedFilesIOManager(dg.ConfigurableIOManager):
     """Writes the same bytes as the governed IO manager, and as durably: with a flushed temporary file and folder."""
 
     base: str
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
-        path = self._path(context.asset_key)
+        path = self._get_path(context.asset_key)
         data = serialize_table(convert_to_arrow(obj), "parquet")
         path.parent.mkdir(parents=True, exist_ok=True)
-        beside = path.with_name(f".{secrets.token_hex(8)}")
-        with beside.open("wb") as file:
+        temporary_path = path.with_name(f".{secrets.token_hex(8)}")
+        with temporary_path.open("wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary_path.replace(path)
         folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         os.fsync(folder)
         os.close(folder)
 
     def load_input(self, context: dg.InputContext) -> object:
-        return parse_table(self._path(context.asset_key).read_bytes(), "parquet", as_arrow=True)
+        return parse_table(self._get_path(context.asset_key).read_bytes(), "parquet", as_arrow=True)
 
-    def _path(self, key: dg.AssetKey) -> Path:
+    def _get_path(self, key: dg.AssetKey) -> Path:
         return Path(self.base).joinpath(*key.path).with_suffix(".parquet")
 
 
-def table(size: int) -> pa.Table:
+def generate_table(size: int) -> pa.Table:
     """A table of about that many bytes that no compression makes smaller, the same every time."""
     rows = size // (8 * len(COLUMNS))
     data = hashlib.shake_256(b"bench").digest(rows * 8 * len(COLUMNS))
-    whole = pa.py_buffer(data)
+    buffer = pa.py_buffer(data)
     columns = [
-        pa.Array.from_buffers(pa.int64(), rows, [None, whole.slice(i * rows * 8, rows * 8)])
+        pa.Array.from_buffers(pa.int64(), rows, [None, buffer.slice(i * rows * 8, rows * 8)])
         for i in range(len(COLUMNS))
     ]
     return pa.table(dict(zip(COLUMNS, columns, strict=True)))
 
 
-def assets(size: int) -> list[dg.AssetsDefinition]:
+def build_assets(size: int) -> list[dg.AssetsDefinition]:
     @dg.asset(key=["plain", f"source-{size}"])
     def source() -> pa.Table:
-        return table(size)
+        return generate_table(size)
 
     @dg.asset(key=["plain", f"made-{size}"], ins={"given": dg.AssetIn(key=["plain", f"source-{size}"])})
     def made(given: pa.Table) -> pa.Table:
@@ -82,19 +82,19 @@ def assets(size: int) -> list[dg.AssetsDefinition]:
     return [source, made]
 
 
-def gate(parts: list[Any], home: str) -> None:
+def govern_assets(parts: list[Any], home: str) -> None:
     """Govern assets. Under a local node, too, they write with the IO managers that the run is given."""
     defs = dg.Definitions(assets=parts)
     govern(defs, home=home or None, purpose=PURPOSE, wait_max_s=WAIT_S, preview_writes="allow")
 
 
-def run(options: argparse.Namespace) -> dict[str, Any]:
+def measure_materialization(options: argparse.Namespace) -> dict[str, Any]:
     """Materialize one asset. Returns the seconds, and a digest of the written table without its metadata."""
-    parts = assets(options.size)
+    asset_defs = build_assets(options.size)
     governed = options.kind == "governed"
-    manager: Any = PlainFiles(base=str(options.base))
+    manager: Any = UngovernedFilesIOManager(base=str(options.base))
     if governed:
-        gate(parts, options.home)
+        govern_assets(asset_defs, options.home)
         manager = GovernedFilesIOManager(base=str(options.base), home=str(options.home))
     key = dg.AssetKey(["plain", f"{options.asset}-{options.size}"])
     with dg.DagsterInstance.local_temp(str(options.instance)) as instance:
@@ -102,17 +102,17 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
-            parts,
+            asset_defs,
             selection=dg.AssetSelection.assets(key),
             resources={"io_manager": manager},
             instance=instance,
             raise_on_error=False,
         )
-        whole = time.perf_counter() - began
+        run_s = time.perf_counter() - began
         if not result.success:
             failed = [event.message for event in result.all_events if event.is_failure]
             raise SystemExit(f"the run failed: {failed}")
-        at = {
+        event_times = {
             entry.dagster_event.event_type_value: entry.timestamp
             for entry in instance.all_logs(result.run_id)
             if entry.dagster_event is not None and entry.dagster_event.step_key is not None
@@ -121,8 +121,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         options.base.joinpath(*key.path).with_suffix(".parquet").read_bytes(), "parquet", as_arrow=True
     )
     return {
-        "step": at["STEP_SUCCESS"] - at["STEP_START"],
-        "run": whole,
+        "step": event_times["STEP_SUCCESS"] - event_times["STEP_START"],
+        "run": run_s,
         "digest": hashlib.sha256(serialize_table(written.replace_schema_metadata(), "parquet")).hexdigest(),
     }
 
@@ -140,7 +140,7 @@ def main() -> None:
         importlib.import_module(module)  # otherwise at first use, inside of the step
     # Dagster's log output costs both kinds the same, and nobody reads it here.
     logging.disable(logging.CRITICAL)
-    print(json.dumps(run(options)))
+    print(json.dumps(measure_materialization(options)))
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ import dagster as dg
 from dagster._core.instance import InstanceRef
 
 from comity.node.node_dir.node_directory import NodeDirectory
-from dagster_service import Service, service
+from dagster_service import DagsterDeployment, run_dagster_deployment
 
 DEFINITIONS = """
 import dagster as dg
@@ -34,26 +34,27 @@ GOVERN
 """
 
 
-def measure(
+def measure_launched_runs(
     place: Path, home: NodeDirectory, rounds: int, progress: Callable[[str], None]
 ) -> dict[str, list[float]]:
     """Seconds from the queue to the success of runs that make one small asset each."""
     times: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
-        kinds = {
-            kind: stack.enter_context(_serving(place / kind, home, kind)) for kind in ("plain", "governed")
+        deployments = {
+            kind: stack.enter_context(_create_deployment(place / kind, home, kind))
+            for kind in ("plain", "governed")
         }
         for number in range(rounds + 1):
             progress(f"launched runs: {number} of {rounds}")
-            for kind, deployment in kinds.items():
-                took = _took(deployment, deployment.launch("plain/launched"))
+            for kind, deployment in deployments.items():
+                elapsed_s = _wait_and_measure_run(deployment, deployment.launch("plain/launched"))
                 if number:
                     # The first run of each starts its code server.
-                    times[f"launched_{kind}"].append(took)
+                    times[f"launched_{kind}"].append(elapsed_s)
     return dict(times)
 
 
-def _serving(place: Path, home: NodeDirectory, kind: str) -> Any:
+def _create_deployment(place: Path, home: NodeDirectory, kind: str) -> Any:
     place.mkdir()
     file = place / "definitions.py"
     governed = kind == "governed"
@@ -74,16 +75,16 @@ def _serving(place: Path, home: NodeDirectory, kind: str) -> Any:
                 "config": {"dequeue_interval_seconds": 1},
             },
         }
-    return service(place / "dagster", file, home.path, **settings)
+    return run_dagster_deployment(place / "dagster", file, home.path, **settings)
 
 
-def _took(deployment: Service, run: str) -> float:
+def _wait_and_measure_run(deployment: DagsterDeployment, run: str) -> float:
     """Seconds from the queue to the success."""
-    deployment.run_until(run, "SUCCESS")
+    deployment.wait_for_run(run, "SUCCESS")
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(deployment.place))) as instance:
-        at = {
+        event_times = {
             entry.dagster_event.event_type_value: entry.timestamp
             for entry in instance.all_logs(run)
             if entry.dagster_event is not None
         }
-    return at["PIPELINE_SUCCESS"] - at["PIPELINE_ENQUEUED"]
+    return event_times["PIPELINE_SUCCESS"] - event_times["PIPELINE_ENQUEUED"]

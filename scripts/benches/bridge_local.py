@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.bridge_job import COLUMNS, PURPOSE
-from benches.coalition import rules
+from benches.coalition import build_cedar_rules
 
 POLICY: Final = f"""\
 rules = "policy.cedar"
@@ -25,7 +25,7 @@ columns = {list(COLUMNS)}
 """
 
 
-def project(place: Path, *, ruled: bool) -> dict[str, str]:
+def create_local_project(place: Path, *, ruled: bool) -> dict[str, str]:
     """Copy the benchmark's programs into a project. Returns the environment in which they run under its local node."""
     code = place / "project" / "benches"
     shutil.copytree(Path(__file__).parent, code)
@@ -33,15 +33,15 @@ def project(place: Path, *, ruled: bool) -> dict[str, str]:
     if ruled:
         (code.parent / "comity").mkdir()
         (code.parent / "comity" / "policy.toml").write_text(POLICY)
-        (code.parent / "comity" / "policy.cedar").write_text(rules())
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+        (code.parent / "comity" / "policy.cedar").write_text(build_cedar_rules())
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     path = os.pathsep.join((str(code.parent), os.environ.get("PYTHONPATH", "")))
-    return kept | {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(place / "state"), "PYTHONPATH": path}
+    return inherited | {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(place / "state"), "PYTHONPATH": path}
 
 
-def end_node(place: Path) -> None:
+def kill_local_node(place: Path) -> None:
     """End the local node whose state is in this folder. It would run on for ten minutes."""
-    listed = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True)
-    for line in listed.stdout.splitlines():
+    ps_result = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True)
+    for line in ps_result.stdout.splitlines():
         if "comity.node.local_node" in line and f" {place}/state/" in line:
             os.kill(int(line.split()[0]), signal.SIGKILL)

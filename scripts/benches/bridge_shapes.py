@@ -20,16 +20,16 @@ import dagster as dg
 import pandas as pd
 
 from benches import bridge_dbt
-from benches.bridge_job import COLUMNS, gate
+from benches.bridge_job import COLUMNS, govern_assets
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 
 SHAPES: Final = ("files", "duckdb", "own_files", "own_duckdb", "days", "dbt_build")
 """`files` and `duckdb` are small assets in Comity's stores. With `own_` a governed project keeps Dagster's."""
-SMALL: Final = 3
+SMALL_ASSET_COUNT: Final = 3
 """Small assets of one run, each made from the one before."""
 ROWS: Final = 100
 """Rows of each day."""
-AT_FIRST_USE: Final = (
+LAZY_IMPORTS: Final = (
     "duckdb",
     "pyarrow.parquet",
     "comity.steps.project_stores.stored_table",
@@ -42,7 +42,7 @@ AT_FIRST_USE: Final = (
 """Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""
 
 
-def days(count: int, *, governed: bool) -> tuple[dg.AssetsDefinition, dict[str, str]]:
+def build_daily_asset(count: int, *, governed: bool) -> tuple[dg.AssetsDefinition, dict[str, str]]:
     """An asset with `count` daily partitions, and the tags of the run that makes all of them."""
     daily = dg.DailyPartitionsDefinition("2024-01-01")
     keys = daily.get_partition_keys()[:count]
@@ -63,14 +63,14 @@ def days(count: int, *, governed: bool) -> tuple[dg.AssetsDefinition, dict[str, 
     return made, {first: keys[0], last: keys[-1]}
 
 
-def small() -> list[dg.AssetsDefinition]:
+def build_small_assets() -> list[dg.AssetsDefinition]:
     """A chain of small tables."""
 
     @dg.asset(key=["plain", "small_0"])
     def first() -> pd.DataFrame:
         return pd.DataFrame(dict.fromkeys(COLUMNS, range(ROWS)))
 
-    def after(number: int) -> dg.AssetsDefinition:
+    def build_downstream_asset(number: int) -> dg.AssetsDefinition:
         above = {"above": dg.AssetIn(key=["plain", f"small_{number - 1}"])}
 
         @dg.asset(key=["plain", f"small_{number}"], ins=above)
@@ -79,58 +79,60 @@ def small() -> list[dg.AssetsDefinition]:
 
         return next_one
 
-    return [first, *map(after, range(1, SMALL))]
+    return [first, *map(build_downstream_asset, range(1, SMALL_ASSET_COUNT))]
 
 
-def manager_for(shape: str, folder: Path, home: str, *, governed: bool) -> Any:
+def build_io_manager(shape: str, folder: Path, home: str, *, governed: bool) -> Any:
     """The IO manager of a run: Comity's in a governed run, unless the shape is a project that keeps its own."""
-    ours = governed and not shape.startswith("own_")
+    use_comity_manager = governed and not shape.startswith("own_")
     if shape in ("files", "own_files"):
         files = str(folder)
         return (
-            GovernedFilesIOManager(base=files, home=home) if ours else dg.FilesystemIOManager(base_dir=files)
+            GovernedFilesIOManager(base=files, home=home)
+            if use_comity_manager
+            else dg.FilesystemIOManager(base_dir=files)
         )
     folder.mkdir(exist_ok=True)
     database = str(folder / f"{shape}.duckdb")
-    if ours:
+    if use_comity_manager:
         return GovernedDuckDBIOManager(database=database, home=home)
     return importlib.import_module("dagster_duckdb_pandas").DuckDBPandasIOManager(database=database)
 
 
-def run(options: argparse.Namespace) -> dict[str, Any]:
+def measure_run(options: argparse.Namespace) -> dict[str, Any]:
     """Seconds of the whole run, and the outcome of its last asset."""
     governed, tags = options.kind == "governed", dict[str, str]()
     assets: list[Any]
     resources: Mapping[str, Any] = {}
     if options.shape == "dbt_build":
-        project = bridge_dbt.project(options.base / "dbt", options.size)
+        project = bridge_dbt.load_dbt_definitions(options.base / "dbt", options.size)
         assets, resources = list(project.assets or ()), project.resources or {}
     elif options.shape == "days":
-        daily_asset, tags = days(options.size, governed=governed)
+        daily_asset, tags = build_daily_asset(options.size, governed=governed)
         assets = [daily_asset]
     else:
-        assets = small()
-    manager = manager_for(options.shape, options.base, str(options.home), governed=governed)
+        assets = build_small_assets()
+    manager = build_io_manager(options.shape, options.base, str(options.home), governed=governed)
     if governed:
-        gate(assets, options.home)
-        for module in AT_FIRST_USE:
+        govern_assets(assets, options.home)
+        for module in LAZY_IMPORTS:
             importlib.import_module(module)
-    quiet = {"telemetry": {"enabled": False}}
-    with dg.DagsterInstance.local_temp(str(options.instance), overrides=quiet) as instance:
+    overrides = {"telemetry": {"enabled": False}}
+    with dg.DagsterInstance.local_temp(str(options.instance), overrides=overrides) as instance:
         # Otherwise a full collection falls into the runs of one kind only, by what that kind has imported.
         gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
             assets, resources={"io_manager": manager, **resources}, instance=instance, tags=tags
         )
-        took = time.perf_counter() - began
+        elapsed_s = time.perf_counter() - began
     metadata = result.get_asset_materialization_events()[
         -1
     ].step_materialization_data.materialization.metadata
-    return {"run": took, "outcome": getattr(metadata.get("comity/outcome"), "value", "")}
+    return {"run": elapsed_s, "outcome": getattr(metadata.get("comity/outcome"), "value", "")}
 
 
-def measure(
+def measure_workloads(
     once: Callable[[str, str, int, str], Mapping[str, Any]],
     sizes: Mapping[str, int],
     rounds: int,
@@ -169,7 +171,7 @@ def main() -> None:
     options = parser.parse_args()
     # Dagster's log output costs both kinds the same, and nobody reads it here.
     logging.disable(logging.CRITICAL)
-    print(json.dumps(run(options)))
+    print(json.dumps(measure_run(options)))
 
 
 if __name__ == "__main__":

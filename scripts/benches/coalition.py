@@ -18,11 +18,11 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from world import START as WORLD_START
-from world import World, policy_body, taxonomy_body
+from memory_coalition import START as WORLD_START
+from memory_coalition import MemoryCoalition, build_policy_body, build_taxonomy_body
 
 YEAR: Final = 365 * 24 * 3600
-LINKS: Final = 5
+CHAIN_LENGTH: Final = 5
 COLUMNS: Final = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
 
 _RULE = """
@@ -39,7 +39,7 @@ CONDITIONS = (
 )
 
 
-def rules() -> str:
+def build_cedar_rules() -> str:
     """Twenty rules: two that permit, and eighteen that are evaluated but do not apply, or that restrict columns."""
     text = [
         '@id("base") permit(principal, action == Action::"materialize", resource);',
@@ -67,41 +67,45 @@ def rules() -> str:
     return "\n".join(text)
 
 
-def names(members: int) -> tuple[str, ...]:
+def generate_member_names(members: int) -> tuple[str, ...]:
     return tuple(f"member-{index:02}.example" for index in range(members))
 
 
-def build(members: int) -> World:
-    policy = policy_body(rules())
-    return World(names(members), policy=policy, taxonomy=taxonomy_body())
+def build_bench_coalition(members: int) -> MemoryCoalition:
+    policy = build_policy_body(build_cedar_rules())
+    return MemoryCoalition(generate_member_names(members), policy=policy, taxonomy=build_taxonomy_body())
 
 
-def chains(world: World, member: str, count: int) -> tuple[list[bytes], list[SignedRecord]]:
+def issue_credential_chains(
+    world: MemoryCoalition, member: str, count: int
+) -> tuple[list[bytes], list[SignedRecord]]:
     """Credential chains of one member, five links each, none shared. The last is held by the member's node."""
     organization = world[member]
     since = WORLD_START - 2 * YEAR
     leaves: list[bytes] = []
     records: list[SignedRecord] = []
     for number in range(count):
-        above: str | None = None
-        for depth in range(LINKS):
-            last = depth == LINKS - 1
-            who = f"automation/{number}" if last else f"operator/{number}-{depth}"
+        parent: str | None = None
+        for depth in range(CHAIN_LENGTH):
+            is_leaf = depth == CHAIN_LENGTH - 1
+            subject = f"automation/{number}" if is_leaf else f"operator/{number}-{depth}"
             record = organization.credential(
-                who,
-                kind="automation" if last else "person",
-                under=above,
-                held_by="node/n1" if last else None,
-                delegations=LINKS - depth,
+                subject,
+                kind="automation" if is_leaf else "person",
+                under=parent,
+                held_by="node/n1" if is_leaf else None,
+                delegations=CHAIN_LENGTH - depth,
                 not_before=since,
             )
             records.append(record)
-            above = who
+            parent = subject
         leaves.append(records[-1].id)
     return leaves, records
 
 
-def intent(world: World, member: str, leaf: bytes, number: int, label: str) -> SignedRecord:
+def build_bench_intent(
+    world: MemoryCoalition, member: str, leaf: bytes, number: int, label: str
+) -> SignedRecord:
     """A distinct intent: its own asset, run, code and credential."""
     organization = world[member]
     now = int(time.time())

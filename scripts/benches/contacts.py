@@ -10,7 +10,7 @@ import time
 import duckdb
 import pyarrow as pa
 
-from benches.figures import figure, lines, machine
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.tables.contact_values import PiiScanner
@@ -33,7 +33,7 @@ COLUMNS = {
 HARMLESS = ["help@shop.example"]
 
 
-def in_memory(column: pa.ChunkedArray) -> object:
+def find_contacts_in_memory(column: pa.ChunkedArray) -> object:
     search = PiiScanner(HARMLESS)
     search.add(column)
     return search.count_findings()
@@ -45,23 +45,23 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="how often each is measured, by turns")
     parser.add_argument("--rows", type=int, default=1_000_000, help="the rows of the column")
     options = parser.parse_args()
-    load, taken, engine = os.getloadavg()[0], dict[str, list[float]](), DuckDBEngine(duckdb.connect())
+    load, samples, engine = os.getloadavg()[0], dict[str, list[float]](), DuckDBEngine(duckdb.connect())
     for name, text in COLUMNS.items():
         engine.run(f"create or replace table t as select {text} as c from range({options.rows}) r(n)")  # noqa: S608
         column = pa.table(engine.connection.table("t")).column(0)
         for _ in range(options.rounds):
             began = time.perf_counter()
-            findings = in_memory(column)
+            findings = find_contacts_in_memory(column)
             between = time.perf_counter()
             if (scan_rows_for_pii(engine, "t", ["c"], HARMLESS) or {}).get("c", {}) != findings:
                 raise SystemExit(f"the findings in {name} differ")
-            taken.setdefault(f"{name}.memory", []).append(between - began)
-            taken.setdefault(f"{name}.duckdb", []).append(time.perf_counter() - between)
-    described = machine(load, options.rounds, taken)
-    figures = [figure(name, spread[1], "s", None) for name, spread in described["spread"].items()]
+            samples.setdefault(f"{name}.memory", []).append(between - began)
+            samples.setdefault(f"{name}.duckdb", []).append(time.perf_counter() - between)
+    machine_info = describe_machine(load, options.rounds, samples)
+    metrics = [build_metric(name, spread[1], "s", None) for name, spread in machine_info["spread"].items()]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "contacts", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "contacts", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ import subprocess
 import sys
 import time
 
-from benches.figures import figure, lines, machine
-from benches.home import found_own
-from organizations import founded_organizations
-from studies import policy
+from benches.figures import build_metric, describe_machine, format_metrics
+from benches.home import create_single_member_coalition
+from organizations import run_organizations
+from study_coalitions import build_policy_toml
 
 STEP = """
 import sys, comity, numpy, pandas
@@ -45,24 +45,26 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="how often each is measured, by turns")
     parser.add_argument("--rows", type=int, default=1_000_000, help="the rows of the table")
     options = parser.parse_args()
-    load, taken = os.getloadavg()[0], {"classed": list[float](), "plain": list[float]()}
-    with founded_organizations() as members:
+    load, samples = os.getloadavg()[0], {"classed": list[float](), "plain": list[float]()}
+    with run_organizations() as members:
         own, *partners = members.values()
-        found_own(own, policy(ENTRIES))
+        create_single_member_coalition(own, build_policy_toml(ENTRIES))
         for partner in partners:
             partner.kill()
         (store := own.home.parent / "store").mkdir()
         (store / "step.py").write_text(STEP)
         for rows in (options.rows, *[0] * options.rounds):
-            for source, seconds in taken.items():
-                began, words = time.perf_counter(), (store / "step.py", own.home, store, source, rows)
-                subprocess.run([sys.executable, *map(str, words)], check=True)
+            for source, seconds in samples.items():
+                began, arguments = time.perf_counter(), (store / "step.py", own.home, store, source, rows)
+                subprocess.run([sys.executable, *map(str, arguments)], check=True)
                 seconds.extend([] if rows else [time.perf_counter() - began])
-    described = machine(load, options.rounds, taken)
-    figures = [figure("process", described["spread"]["classed"][1], "s", described["spread"]["plain"][1])]
+    machine_info = describe_machine(load, options.rounds, samples)
+    metrics = [
+        build_metric("process", machine_info["spread"]["classed"][1], "s", machine_info["spread"]["plain"][1])
+    ]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "copies", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "copies", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from benches import bridge_local, bridge_shapes
-from benches.bridge import Jobs, figures_of
+from benches.bridge import JobRunner, build_overhead_metrics
 from benches.bridge_job import COLUMNS, PURPOSE
-from benches.figures import machine, spread
-from houses import short_folder
+from benches.figures import compute_spread, describe_machine
+from in_process_nodes import create_short_temp_dir
 
 ASSETS: Final = 6
 RUN_FOLDERS: Final = 5_000
@@ -65,7 +65,7 @@ defs = govern(defs, purpose="{PURPOSE}")
 """
 
 
-def code_location(folder: Path, definitions: str, run_folders: int = 0) -> Path:
+def create_code_location(folder: Path, definitions: str, run_folders: int = 0) -> Path:
     """A folder with `definitions.py` and, beside it, a DAGSTER_HOME with the files of so many past runs."""
     home = folder / "dagster_home"
     (home / "history" / "runs").mkdir(parents=True)
@@ -74,16 +74,16 @@ def code_location(folder: Path, definitions: str, run_folders: int = 0) -> Path:
     for _ in range(run_folders):
         logs = home / "storage" / str(uuid.uuid4()) / "compute_logs"
         logs.mkdir(parents=True)
-        for ending in ("out", "err", "complete"):
-            (logs / f"step.{ending}").touch()
+        for extension in ("out", "err", "complete"):
+            (logs / f"step.{extension}").touch()
     return folder
 
 
-def materialize(folder: Path, environment: Mapping[str, str]) -> tuple[float, float]:
+def measure_materialize_command(folder: Path, environment: Mapping[str, str]) -> tuple[float, float]:
     """Run the command. Returns its seconds, and the CPU seconds of its processes. The node is not among these."""
     program = str(Path(sys.executable).with_name("dagster"))
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
-    done = subprocess.run(
+    result = subprocess.run(
         [program, "asset", "materialize", "-f", "definitions.py", "--select", "*"],
         cwd=folder,
         env={**environment, "DAGSTER_HOME": str(folder / "dagster_home")},
@@ -91,10 +91,10 @@ def materialize(folder: Path, environment: Mapping[str, str]) -> tuple[float, fl
         text=True,
         check=False,
     )
-    took, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
-    if done.returncode != 0:
-        raise SystemExit(f"the command failed in {folder.name}:\n{done.stderr[-4000:]}")
-    return took, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    elapsed_s, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    if result.returncode != 0:
+        raise SystemExit(f"the command failed in {folder.name}:\n{result.stderr[-4000:]}")
+    return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 def measure_commands(
@@ -105,19 +105,19 @@ def measure_commands(
 ) -> dict[str, list[float]]:
     """Seconds and CPU seconds of whole commands, by turns."""
     folders = {
-        "command_plain": code_location(project / "plain", DEFINITIONS),
-        "command_governed": code_location(project / "governed", GOVERNED),
+        "command_plain": create_code_location(project / "plain", DEFINITIONS),
+        "command_governed": create_code_location(project / "governed", GOVERNED),
     }
     if "crowded" in options.rows:
-        folders["crowded_governed"] = code_location(project / "crowded", GOVERNED, RUN_FOLDERS)
+        folders["crowded_governed"] = create_code_location(project / "crowded", GOVERNED, RUN_FOLDERS)
     times: dict[str, list[float]] = {}
     for number in range(options.rounds + 1):
         progress(f"whole commands: {number} of {options.rounds}")
         # No kind always follows the same other one.
         for name in sorted(folders, reverse=number % 2 == 1):
-            took, cpu = materialize(folders[name], environment)
+            elapsed_s, cpu = measure_materialize_command(folders[name], environment)
             if number:
-                times.setdefault(name, []).append(took)
+                times.setdefault(name, []).append(elapsed_s)
                 times.setdefault(name.replace("_", "_cpu_"), []).append(cpu)
     if "crowded" in options.rows:
         times["crowded_plain"] = times["command_governed"]
@@ -125,16 +125,18 @@ def measure_commands(
     return times
 
 
-def table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
+def format_results_table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
     """The figures for a person: least, median and most seconds, and the ratio of the medians."""
 
-    def seconds(name: str) -> str:
-        return " / ".join(f"{value:6.3f}" for value in spread(times[name]))
+    def format_spread(name: str) -> str:
+        return " / ".join(f"{value:6.3f}" for value in compute_spread(times[name]))
 
     rows = [("", "governed: min / median / max", "floor: min / median / max", "ratio")]
     for entry in figures:
         name = entry["name"]
-        rows.append((name, seconds(f"{name}_governed"), seconds(f"{name}_plain"), f"{entry['ratio']:.3f}"))
+        rows.append(
+            (name, format_spread(f"{name}_governed"), format_spread(f"{name}_plain"), f"{entry['ratio']:.3f}")
+        )
     return "\n".join("{:<12}{:>30}{:>30}{:>8}".format(*row) for row in rows)
 
 
@@ -146,25 +148,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--runs", type=int, default=9, help="runs in one process of each kind")
     options = parser.parse_args(arguments)
 
-    def progress(text: str) -> None:
+    def print_progress(text: str) -> None:
         print(f"  {text}", file=sys.stderr, flush=True)
 
     load = os.getloadavg()[0]
     times: dict[str, list[float]] = {}
-    with short_folder() as place:
+    with create_short_temp_dir() as folder:
         try:
-            environment = bridge_local.project(place, ruled=True)
+            environment = bridge_local.create_local_project(folder, ruled=True)
             if {"command", "crowded"}.intersection(options.rows):
-                times |= measure_commands(place / "project", environment, options, progress)
-            shapes = {shape: bridge_shapes.SMALL for shape in IN_ONE_PROCESS if shape in options.rows}
-            times |= bridge_shapes.measure(Jobs(place, "", environment).run, shapes, options.runs, progress)
+                times |= measure_commands(folder / "project", environment, options, print_progress)
+            shapes = {
+                shape: bridge_shapes.SMALL_ASSET_COUNT for shape in IN_ONE_PROCESS if shape in options.rows
+            }
+            times |= bridge_shapes.measure_workloads(
+                JobRunner(folder, "", environment).run, shapes, options.runs, print_progress
+            )
         finally:
-            bridge_local.end_node(place)
-    figures, measured_on = figures_of(times), machine(load, options.rounds, times)
+            bridge_local.kill_local_node(folder)
+    metrics, machine_info = build_overhead_metrics(times), describe_machine(load, options.rounds, times)
     if not options.json:
-        print(table(figures, times))
-        print(f"load: {measured_on['load_before']} before, {measured_on['load_after']} after")
-    print(json.dumps({"bench": "cost", "machine": measured_on, "figures": figures}))
+        print(format_results_table(metrics, times))
+        print(f"load: {machine_info['load_before']} before, {machine_info['load_after']} after")
+    print(json.dumps({"bench": "cost", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -21,12 +21,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benches.coalition import names
-from benches.decide_beside import LOADS, ROUNDS, measure_beside
-from benches.figures import figure, lines, machine, percentile
+from benches.coalition import generate_member_names
+from benches.decide_beside import LOADS, ROUNDS, measure_busy_neighbor
+from benches.figures import build_metric, compute_percentile, describe_machine, format_metrics
 
 SIZES = (4, 7, 10)
-MANY_MEMBERS = 4
+THROUGHPUT_MEMBERS = 4
 """The rate is taken with the smallest coalition."""
 TURNS = 10
 """With `--relay`, the two coalitions take so many turns each."""
@@ -56,52 +56,52 @@ class Cluster:
             )
             for index in range(members)
         ]
-        greetings = [self.hear(index) for index in range(members)]
+        greetings = [self.read_response(index) for index in range(members)]
         if relay:
             greetings = [
                 entry if index == 1 else entry | {"addresses": []} for index, entry in enumerate(greetings)
             ]
-        everybody = names(members)
+        member_names = generate_member_names(members)
         self.peers = peers = [
             {"name": f"spiffe://{name}/node/n1", "key": entry["key"], "addresses": entry["addresses"]}
-            for name, entry in zip(everybody, greetings, strict=True)
+            for name, entry in zip(member_names, greetings, strict=True)
         ]
         for index in range(members):
-            self.tell(index, do="peers", peers=[p for i, p in enumerate(peers) if i != index])
+            self.send_command(index, do="peers", peers=[p for i, p in enumerate(peers) if i != index])
         for index in range(members):
-            self.hear(index)
+            self.read_response(index)
         # A node votes on no t before its start plus five seconds.
         time.sleep(6)
 
-    def tell(self, index: int, **command: Any) -> None:
+    def send_command(self, index: int, **command: Any) -> None:
         pipe = self._processes[index].stdin
         if pipe is None:
             raise SystemExit("a node without a pipe")
         pipe.write(json.dumps(command) + "\n")
         pipe.flush()
 
-    def hear(self, index: int) -> dict[str, Any]:
+    def read_response(self, index: int) -> dict[str, Any]:
         pipe = self._processes[index].stdout
         line = pipe.readline() if pipe is not None else ""
         if not line:
             raise SystemExit(f"node {index} has gone")
-        answer: dict[str, Any] = json.loads(line)
-        return answer
+        response: dict[str, Any] = json.loads(line)
+        return response
 
-    def ask(self, index: int, **command: Any) -> dict[str, Any]:
-        self.tell(index, **command)
-        return self.hear(index)
+    def run_command(self, index: int, **command: Any) -> dict[str, Any]:
+        self.send_command(index, **command)
+        return self.read_response(index)
 
-    def cpu(self) -> tuple[float, list[float]]:
+    def read_cpu_seconds(self) -> tuple[float, list[float]]:
         """CPU seconds of the requester's process, and of every other voter's."""
-        requester, *voters = (self.ask(index, do="cpu")["cpu"] for index in range(self.members))
+        requester, *voters = (self.run_command(index, do="cpu")["cpu"] for index in range(self.members))
         return requester, voters
 
     def close(self) -> None:
         for index, process in enumerate(self._processes):
             if process.poll() is None:
                 try:
-                    self.tell(index, do="quit")
+                    self.send_command(index, do="quit")
                 except (BrokenPipeError, ValueError):
                     process.terminate()
         for process in self._processes:
@@ -111,7 +111,7 @@ class Cluster:
                 process.kill()
 
 
-def measure(members: int, rounds: int, many: int, directory: Path, progress: Any) -> dict[str, Any]:
+def measure_coalition(members: int, rounds: int, many: int, directory: Path, progress: Any) -> dict[str, Any]:
     """Take all measurements with a coalition of one size."""
     quorum = 2 * members // 3 + 1
     (directory / str(members)).mkdir()
@@ -119,18 +119,18 @@ def measure(members: int, rounds: int, many: int, directory: Path, progress: Any
     cluster = Cluster(members, directory / str(members), rounds + many + 20)
     try:
         progress(f"n={members}: {rounds} decisions and echoes by turns")
-        before = cluster.cpu()
-        timings = cluster.ask(0, do="latency", rounds=rounds, first=0, quorum=quorum)
-        both = spent(before, cluster.cpu())
-        before = cluster.cpu()
-        cluster.ask(0, do="echoes", count=rounds, quorum=quorum)
-        echo = spent(before, cluster.cpu())
-        for who, with_decisions, alone in zip(("requester", "voter"), both, echo, strict=True):
+        before = cluster.read_cpu_seconds()
+        timings = cluster.run_command(0, do="latency", rounds=rounds, first=0, quorum=quorum)
+        both = compute_cpu_usage(before, cluster.read_cpu_seconds())
+        before = cluster.read_cpu_seconds()
+        cluster.run_command(0, do="echoes", count=rounds, quorum=quorum)
+        echo = compute_cpu_usage(before, cluster.read_cpu_seconds())
+        for role, with_decisions, echo_only in zip(("requester", "voter"), both, echo, strict=True):
             # There were as many echoes as decisions, by turns.
-            timings[f"{who}_cpu"] = with_decisions / (rounds + 10) - alone / rounds
+            timings[f"{role}_cpu"] = with_decisions / (rounds + 10) - echo_only / rounds
         if many:
             progress(f"n={members}: {many} decisions, 16 at once")
-            timings["many"] = cluster.ask(
+            timings["many"] = cluster.run_command(
                 0, do="many", count=many, first=rounds + 10, at_once=16, quorum=quorum
             )
     finally:
@@ -144,34 +144,38 @@ def measure_relay(rounds: int, directory: Path) -> dict[str, list[float]]:
     # Each turn begins with ten decisions that are not measured.
     step = per_turn + 10
     clusters: dict[str, Cluster] = {}
-    taken: dict[str, list[float]] = {"direct": [], "relay": []}
+    samples: dict[str, list[float]] = {"direct": [], "relay": []}
     try:
-        for kind in taken:
+        for kind in samples:
             (directory / kind).mkdir()
-            clusters[kind] = Cluster(MANY_MEMBERS, directory / kind, TURNS * step, relay=kind == "relay")
+            clusters[kind] = Cluster(
+                THROUGHPUT_MEMBERS, directory / kind, TURNS * step, relay=kind == "relay"
+            )
         for turn in range(TURNS):
             for kind, cluster in clusters.items():
-                taken[kind] += cluster.ask(0, do="latency", rounds=per_turn, first=turn * step, quorum=3)[
-                    "decide"
-                ]
+                samples[kind] += cluster.run_command(
+                    0, do="latency", rounds=per_turn, first=turn * step, quorum=3
+                )["decide"]
     finally:
         for cluster in clusters.values():
             cluster.close()
-    return taken
+    return samples
 
 
-def spent(before: tuple[float, list[float]], after: tuple[float, list[float]]) -> tuple[float, float]:
+def compute_cpu_usage(
+    before: tuple[float, list[float]], after: tuple[float, list[float]]
+) -> tuple[float, float]:
     """CPU seconds between two readings: the requester's, and those of the median voter."""
     voters = [b - a for a, b in zip(before[1], after[1], strict=True)]
     return after[0] - before[0], statistics.median(voters)
 
 
-def figures_of(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
+def build_decision_metrics(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
     """The figures with their floors."""
-    four, seven = measured[MANY_MEMBERS], measured[7]
+    four, seven = measured[THROUGHPUT_MEMBERS], measured[7]
     return [
         *(
-            figure(
+            build_metric(
                 f"latency_p50_n{members}",
                 statistics.median(timings["decide"]),
                 "s",
@@ -179,10 +183,15 @@ def figures_of(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
             )
             for members, timings in measured.items()
         ),
-        figure("latency_p99_n7", percentile(seven["decide"], 0.99), "s", percentile(seven["echo"], 0.99)),
-        figure("throughput_n4", four["many"]["decide"], "1/s", four["many"]["echo"], rate=True),
-        figure("voter_cpu_n7", seven["voter_cpu"], "s", None),
-        figure("requester_cpu_n7", seven["requester_cpu"], "s", None),
+        build_metric(
+            "latency_p99_n7",
+            compute_percentile(seven["decide"], 0.99),
+            "s",
+            compute_percentile(seven["echo"], 0.99),
+        ),
+        build_metric("throughput_n4", four["many"]["decide"], "1/s", four["many"]["echo"], rate=True),
+        build_metric("voter_cpu_n7", seven["voter_cpu"], "s", None),
+        build_metric("requester_cpu_n7", seven["requester_cpu"], "s", None),
     ]
 
 
@@ -195,35 +204,43 @@ def main() -> None:
     parser.add_argument("--beside", action="store_true", help="only decide beside a busy coalition")
     options = parser.parse_args()
 
-    def progress(text: str) -> None:
+    def print_progress(text: str) -> None:
         print(f"  {text}", file=sys.stderr, flush=True)
 
     with tempfile.TemporaryDirectory() as folder:
         directory = Path(folder)
         load = os.getloadavg()[0]
         if options.beside:
-            spreads = measure_beside(progress)
+            spreads = measure_busy_neighbor(print_progress)
             p50 = {name: statistics.median(times) for name, times in spreads.items()}
-            figures = [figure(f"{it}_p50", p50[f"{it}_shared"], "s", p50[f"{it}_apart"]) for it in LOADS]
+            metrics = [
+                build_metric(f"{it}_p50", p50[f"{it}_shared"], "s", p50[f"{it}_apart"]) for it in LOADS
+            ]
         elif options.relay:
             spreads = measure_relay(options.rounds, directory)
             relayed, direct = (statistics.median(spreads[kind]) for kind in ("relay", "direct"))
-            figures = [figure("relay_p50_n4", relayed, "s", direct)]
+            metrics = [build_metric("relay_p50_n4", relayed, "s", direct)]
         else:
             measured = {
-                n: measure(n, options.rounds, options.many if n == MANY_MEMBERS else 0, directory, progress)
+                n: measure_coalition(
+                    n,
+                    options.rounds,
+                    options.measure_throughput if n == THROUGHPUT_MEMBERS else 0,
+                    directory,
+                    print_progress,
+                )
                 for n in SIZES
             }
-            figures = figures_of(measured)
+            metrics = build_decision_metrics(measured)
             spreads = {
                 f"{what}_n{n}": timings[what]
                 for n, timings in measured.items()
                 for what in ("decide", "echo")
             }
-    described = machine(load, ROUNDS if options.beside else options.rounds, spreads)
+    machine_info = describe_machine(load, ROUNDS if options.beside else options.rounds, spreads)
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "decide", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "decide", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client import OutputSpec
-from command_line import comity
-from houses import short_folder
-from organizations import Organization
-from ports import free_ports
-from studies import Member, Studies, policy
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from organizations import OrganizationProcess
+from ports import find_free_ports
+from study_coalitions import StudyHarness, StudyMember, build_policy_toml
 
 COALITIONS: Final = {
     "quiet": ("asker", "shared"),
@@ -37,7 +37,7 @@ LOADS: Final = {
     "own_large": (True, 1_000),
 }
 """Whether the voter's own programs send the steps instead of its partner's, and the partitions of each step."""
-AT_ONCE: Final = 4
+CONCURRENT_CLIENTS: Final = 4
 """Programs that send steps without a pause: more than a node's one thread can serve."""
 ROUNDS: Final = 3
 TURN_S: Final = 3.0
@@ -45,80 +45,93 @@ PAUSE_S: Final = 0.03
 """Between two quiet decisions, so that they do not fall into step with the load."""
 
 
-class Processes(Studies):
+class SubprocessStudies(StudyHarness):
     """Organizations whose nodes are processes. They end with the stack."""
 
     def __init__(self, place: Path, stack: ExitStack) -> None:
         self.place, self._stack = place, stack
 
-    def member(self, name: str) -> Member:
-        member, (port,) = Member(f"{name}.example", self.place / name), free_ports(1)
-        comity("node", "init", "--member", member.name, "--listen", f"127.0.0.1:{port}", member.home)
+    def member(self, name: str) -> StudyMember:
+        member, (port,) = StudyMember(f"{name}.example", self.place / name), find_free_ports(1)
+        run_comity("node", "init", "--member", member.name, "--listen", f"127.0.0.1:{port}", member.home)
         return member
 
-    def start(self, member: Member) -> None:
-        node = Organization(member.name, member.home)
+    def start(self, member: StudyMember) -> None:
+        node = OrganizationProcess(member.name, member.home)
         self._stack.callback(node.kill)
         member.stop = node.kill
         node.start()
-        node.ready()
+        node.wait_until_ready()
 
 
 @contextmanager
-def founded() -> Generator[dict[str, Member]]:
-    with short_folder() as place, ExitStack() as stack:
-        here = Processes(place, stack)
-        members = {name: here.member(name) for name in ("asker", "shared", "partner", "apart")}
-        for name, both in COALITIONS.items():
-            here.found(name, [members[member] for member in both], policy({f"*/{name}/**": "plain"}))
+def start_coalitions() -> Generator[dict[str, StudyMember]]:
+    with create_short_temp_dir() as folder, ExitStack() as stack:
+        studies = SubprocessStudies(folder, stack)
+        members = {name: studies.member(name) for name in ("asker", "shared", "partner", "apart")}
+        for name, member_names in COALITIONS.items():
+            studies.create_coalition(
+                name,
+                [members[member] for member in member_names],
+                build_policy_toml({f"*/{name}/**": "plain"}),
+            )
         yield members
 
 
-def decide(home: Path, coalition: str, partitions: int = 1) -> float:
+def measure_decision(home: Path, coalition: str, partitions: int = 1) -> float:
     """Send one step to a node. Returns the time until it is permitted."""
-    member, asset = Member("", home), f"{coalition}/a{uuid.uuid4().hex}"
+    member, asset = StudyMember("", home), f"{coalition}/a{uuid.uuid4().hex}"
     outputs = [OutputSpec(asset, f"p{number}") for number in range(partitions)]
-    form = member.form(outputs, run=uuid.uuid4().hex, wait_s=60.0)
+    request = member.build_step_request(outputs, run=uuid.uuid4().hex, wait_s=60.0)
     began = time.perf_counter()
-    answer = member.bridge.submit_step(form)
-    if answer.outcome != "execute":
-        raise SystemExit(f"a step of {coalition} is not permitted: {answer.outcome} {answer.causes}")
+    response = member.bridge.submit_step(request)
+    if response.outcome != "execute":
+        raise SystemExit(f"a step of {coalition} is not permitted: {response.outcome} {response.causes}")
     return time.perf_counter() - began
 
 
-def until(end: float, pause_s: float, home: Path, coalition: str, partitions: int = 1) -> list[float]:
+def measure_decisions_until(
+    end: float, pause_s: float, home: Path, coalition: str, partitions: int = 1
+) -> list[float]:
     """The times of steps that are sent one after the other, until a time of the monotonic clock."""
-    taken: list[float] = []
+    latencies: list[float] = []
     while time.monotonic() < end:
         time.sleep(pause_s)
-        taken.append(decide(home, coalition, partitions))
-    return taken
+        latencies.append(measure_decision(home, coalition, partitions))
+    return latencies
 
 
-def turn(pool: Executor, members: dict[str, Member], load: str, busy: str) -> tuple[list[float], list[float]]:
+def measure_under_load(
+    pool: Executor, members: dict[str, StudyMember], load: str, busy: str
+) -> tuple[list[float], list[float]]:
     """The times of quiet decisions under one load, and those of the load's steps."""
     is_own, partitions = LOADS[load]
     end, sender = time.monotonic() + TURN_S, members[busy if is_own else "partner"]
-    loads = [pool.submit(until, end, 0, sender.home, busy, partitions) for _ in range(AT_ONCE)]
+    loads = [
+        pool.submit(measure_decisions_until, end, 0, sender.home, busy, partitions)
+        for _ in range(CONCURRENT_CLIENTS)
+    ]
     quiet: list[float] = []
     while not any(load.done() for load in loads):
         time.sleep(PAUSE_S)
-        quiet.append(decide(members["asker"].home, "quiet"))
+        quiet.append(measure_decision(members["asker"].home, "quiet"))
     return quiet, [seconds for load in loads for seconds in load.result()]
 
 
-def measure_beside(progress: Callable[[str], None]) -> dict[str, list[float]]:
+def measure_busy_neighbor(progress: Callable[[str], None]) -> dict[str, list[float]]:
     """The times of quiet decisions by load and busy node, and under `..._steps` those of the load."""
-    taken = defaultdict[str, list[float]](list)
+    samples = defaultdict[str, list[float]](list)
     progress("starting 4 nodes")
-    with founded() as members, ProcessPoolExecutor(AT_ONCE, get_context("spawn")) as pool:
+    with start_coalitions() as members, ProcessPoolExecutor(CONCURRENT_CLIENTS, get_context("spawn")) as pool:
         for busy in ("shared", "apart"):
-            turn(pool, members, "votes", busy)
+            measure_under_load(pool, members, "votes", busy)
         for number in range(ROUNDS):
             progress(f"round {number + 1} of {ROUNDS}")
-            taken["idle"] += until(time.monotonic() + TURN_S, PAUSE_S, members["asker"].home, "quiet")
+            samples["idle"] += measure_decisions_until(
+                time.monotonic() + TURN_S, PAUSE_S, members["asker"].home, "quiet"
+            )
             for load, busy in itertools.product(LOADS, ("shared", "apart")):
-                quiet, steps = turn(pool, members, load, busy)
-                taken[f"{load}_{busy}"] += quiet
-                taken[f"{load}_{busy}_steps"] += steps
-    return taken
+                quiet, steps = measure_under_load(pool, members, load, busy)
+                samples[f"{load}_{busy}"] += quiet
+                samples[f"{load}_{busy}_steps"] += steps
+    return samples

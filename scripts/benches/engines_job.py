@@ -21,7 +21,7 @@ from typing import Final
 
 import comity
 from comity.steps.engines.connections import connect_engine
-from warehouses import Warehouse, stop_all, warehouse_of
+from warehouses import Warehouse, create_warehouse, stop_all_engines
 
 COLUMNS: Final = ("id", "email", "ward", "diagnosis", "note", "days", "cost", "admitted")
 SOURCE: Final = """
@@ -36,7 +36,7 @@ from {numbers}
 
 
 @dataclass(frozen=True)
-class ByHand:
+class BaselineSql:
     """The statements of an engine, as its users would write them.
 
     Attributes:
@@ -55,22 +55,22 @@ class ByHand:
     settings: Sequence[str] = ()
 
 
-BY_HAND: Final = {
-    "duckdb": ByHand(
+BASELINE_SQL: Final = {
+    "duckdb": BaselineSql(
         "range(1, {rows} + 1) as numbers (id)",
         "sha256(unhex('{outer}') || unhex(sha256(unhex('{inner}') || encode(email))))",
         "max(sha256(concat_ws('|', {columns})))",
         tidy="checkpoint",
         settings=["set memory_limit = '1GB'"],
     ),
-    "postgresql": ByHand(
+    "postgresql": BaselineSql(
         "generate_series(cast(1 as bigint), {rows}) as numbers (id)",
         r"encode(sha256('\x{outer}'::bytea || sha256('\x{inner}'::bytea || convert_to(email, 'UTF8'))), 'hex')",
         "max(get_byte(sha256(convert_to(row({columns})::text, 'UTF8')), 0))",
         tidy="vacuum analyze {table}",
         settings=["alter system set autovacuum = off", "select pg_reload_conf()"],
     ),
-    "spark": ByHand(
+    "spark": BaselineSql(
         "range(1, {rows} + 1)",
         "sha2(concat(X'{outer}', unhex(sha2(concat(X'{inner}', encode(email, 'UTF-8')), 256))), 256)",
         "max(sha2(concat_ws('|', {columns}), 256))",
@@ -79,24 +79,24 @@ BY_HAND: Final = {
 }
 
 
-def selections(hand: ByHand) -> dict[str, dict[str, str]]:
+def build_select_lists(hand: BaselineSql) -> dict[str, dict[str, str]]:
     """The columns of each table, restricted by hand."""
     key = os.urandom(32).ljust(64, b"\0")
     inner, outer = (bytes(byte ^ pad for byte in key).hex() for pad in (0x36, 0x5C))
-    whole = {name: name for name in COLUMNS}
+    all_columns = {name: name for name in COLUMNS}
     return {
-        "plain": whole,
+        "plain": all_columns,
         "withheld": {name: name for name in COLUMNS if name != "email"},
-        "pseudonyms": whole
+        "pseudonyms": all_columns
         | {"email": f"concat('p_', left({hand.hmac.format(inner=inner, outer=outer)}, 32))"},
     }
 
 
-def query_of(columns: Mapping[str, str]) -> str:
+def build_select_query(columns: Mapping[str, str]) -> str:
     return f"select {', '.join(f'{value} as {name}' for name, value in columns.items())} from {{s}}.visits"
 
 
-def alone(warehouse: Warehouse, statement: str) -> None:
+def run_outside_transaction(warehouse: Warehouse, statement: str) -> None:
     """Run a statement outside of a transaction."""
     with connect_engine(warehouse.connection, "the benchmark") as engine:
         if warehouse.dialect == "postgresql":
@@ -104,14 +104,14 @@ def alone(warehouse: Warehouse, statement: str) -> None:
         engine.run(statement.replace("{s}", warehouse.schema))
 
 
-def governed(warehouse: Warehouse, asset: str, table: str, rest: str = "") -> None:
+def run_governed_query(warehouse: Warehouse, asset: str, table: str, rest: str = "") -> None:
     """A whole step. It has no input, so nothing is verified before the write."""
     output = comity.Asset(asset, table=warehouse.table(table))
     with comity.step(outputs=[output], purpose="study") as step:
         step.write(asset, warehouse.query(f"select * from {{s}}.visits {rest}"))
 
 
-def governed_frame(warehouse: Warehouse, name: str, folder: str) -> None:
+def run_governed_dataframe_write(warehouse: Warehouse, name: str, folder: str) -> None:
     """A whole step that saves a data frame of Spark."""
     spark, asset = warehouse.connection(), f"{name}/frame"
     load = partial(spark.read.parquet, folder)
@@ -120,52 +120,57 @@ def governed_frame(warehouse: Warehouse, name: str, folder: str) -> None:
         step.write(asset, spark.table(f"{warehouse.schema}.visits"))
 
 
-def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
+def prepare_writes(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
     """Fill the tables, and return the writes to measure. The name of a write begins with that of its table."""
-    hand, works = BY_HAND[warehouse.dialect], dict[str, Callable[[], object]]()
-    for setting in hand.settings:
-        alone(warehouse, setting)
-    warehouse.run(SOURCE.format(numbers=hand.numbers.format(rows=rows)))
-    if hand.tidy:
-        alone(warehouse, hand.tidy.format(table="{s}.visits"))
-    for name, columns in selections(hand).items():
-        table, query = f"{{s}}.{name}", query_of(columns)
+    baseline, writes = BASELINE_SQL[warehouse.dialect], dict[str, Callable[[], object]]()
+    for setting in baseline.settings:
+        run_outside_transaction(warehouse, setting)
+    warehouse.run(SOURCE.format(numbers=baseline.numbers.format(rows=rows)))
+    if baseline.tidy:
+        run_outside_transaction(warehouse, baseline.tidy.format(table="{s}.visits"))
+    for name, columns in build_select_lists(baseline).items():
+        table, query = f"{{s}}.{name}", build_select_query(columns)
         warehouse.run(f"create table {table} as {query}")
-        replace = [statement.format(table=table, query=query) for statement in hand.replace]
+        replace = [statement.format(table=table, query=query) for statement in baseline.replace]
         if name == "plain":
-            works[name] = partial(warehouse.run, *replace)
+            writes[name] = partial(warehouse.run, *replace)
             continue
-        hashed = f"select {hand.hashed.format(columns=', '.join(columns))} from {table}"
-        works[f"{name} floor"] = partial(warehouse.run, *replace, hashed)
-        works[name] = partial(governed, warehouse, f"{name}/all", name)
+        hashed = f"select {baseline.hashed.format(columns=', '.join(columns))} from {table}"
+        writes[f"{name} floor"] = partial(warehouse.run, *replace, hashed)
+        writes[name] = partial(run_governed_query, warehouse, f"{name}/all", name)
         if warehouse.dialect == "spark":
             folder = f"{warehouse.connection().conf.get('spark.sql.warehouse.dir')}/{name}"
-            works[f"{name} frame"] = partial(governed_frame, warehouse, name, folder)
+            writes[f"{name} frame"] = partial(run_governed_dataframe_write, warehouse, name, folder)
         # The first step imports packages. Its result shows that the rule is in force.
-        governed(warehouse, f"{name}/first", f"{name}_first", "limit 3")
+        run_governed_query(warehouse, f"{name}/first", f"{name}_first", "limit 3")
         assert warehouse.columns(f"{name}_first") == list(columns)
         assert "@" not in str(warehouse.rows(f"{name}_first"))
-    return works
+    return writes
 
 
 def measure(dialect: str, rows: int, rounds: int) -> dict[str, list[float]]:
-    warehouse, tidy, times = warehouse_of(dialect), BY_HAND[dialect].tidy, dict[str, list[float]]()
-    works = works_in(warehouse, rows)
+    warehouse, cleanup_sql, times = (
+        create_warehouse(dialect),
+        BASELINE_SQL[dialect].tidy,
+        dict[str, list[float]](),
+    )
+    writes = prepare_writes(warehouse, rows)
     for number in range(rounds):
         # No write always follows the same other one.
-        for name in sorted(works, reverse=number % 2 == 1):
-            if tidy:
-                alone(warehouse, tidy.format(table=f"{{s}}.{name.split()[0]}"))
+        for name in sorted(writes, reverse=number % 2 == 1):
+            if cleanup_sql:
+                run_outside_transaction(warehouse, cleanup_sql.format(table=f"{{s}}.{name.split()[0]}"))
             began = time.perf_counter()
-            works[name]()
-            times.setdefault(name, []).append(took := time.perf_counter() - began)
+            writes[name]()
+            times.setdefault(name, []).append(elapsed_s := time.perf_counter() - began)
             print(
-                f"  {dialect}, {rows:,} rows, {number + 1} of {rounds}: {name} {took:.2f} s", file=sys.stderr
+                f"  {dialect}, {rows:,} rows, {number + 1} of {rounds}: {name} {elapsed_s:.2f} s",
+                file=sys.stderr,
             )
     return times
 
 
-def peak_bytes() -> int:
+def read_peak_memory_bytes() -> int:
     """On Linux, `getrusage` would also count the process that has started this one."""
     if sys.platform == "linux":
         return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
@@ -178,8 +183,8 @@ def main() -> None:
     try:
         times = measure(sys.argv[1], *map(int, sys.argv[2:]))
     finally:
-        stop_all()
-    print(json.dumps({"times": times, "peak_mb": round(peak_bytes() / 1e6)}))
+        stop_all_engines()
+    print(json.dumps({"times": times, "peak_mb": round(read_peak_memory_bytes() / 1e6)}))
 
 
 if __name__ == "__main__":

@@ -21,21 +21,21 @@ import pyarrow.compute as pc
 
 import comity
 from benches.engines_job import COLUMNS
-from lake_clinic import Stored
+from lake_clinic import LakeTable
 
-APPENDED: Final = 10_000
+APPENDED_ROWS: Final = 10_000
 SIZES: Final = {"small": 20_000, "large": 2_000_000}
 FILE_ROWS: Final = 250_000
 """Most rows in a file of a table that exists."""
 
 
-def rows(count: int) -> pa.Table:
+def generate_rows(count: int) -> pa.Table:
     """Rows in which no value repeats."""
     numbers = pc.random(count)
     return pa.table({name: pc.multiply(numbers, at).cast(pa.string()) for at, name in enumerate(COLUMNS, 1)})
 
 
-def governed(stored: Stored, table: pa.Table) -> None:
+def run_governed_append(stored: LakeTable, table: pa.Table) -> None:
     output = comity.Asset(stored.asset, load=stored.load, save=stored.write)
     with comity.step(outputs=[output], purpose="study") as step:
         step.write(stored.asset, table)
@@ -43,20 +43,23 @@ def governed(stored: Stored, table: pa.Table) -> None:
 
 def main(rounds: int) -> None:
     logging.getLogger("comity").setLevel(logging.ERROR)
-    new, old = rows(APPENDED), rows(FILE_ROWS)
+    new, old = generate_rows(APPENDED_ROWS), generate_rows(FILE_ROWS)
     old = old.set_column(COLUMNS.index("email"), "email", pa.nulls(FILE_ROWS, pa.string()))
     appends: dict[str, Callable[[], None]] = {}
     with tempfile.TemporaryDirectory() as folder:
-        for form, size in ((form, size) for form in ("delta", "iceberg") for size in SIZES):
-            own, plain = (
-                Stored(form, Path(folder), f"withheld/{form}_{size}{end}") for end in ("", "_plain")
+        for table_format, size in (
+            (table_format, size) for table_format in ("delta", "iceberg") for size in SIZES
+        ):
+            governed_table, plain_table = (
+                LakeTable(table_format, Path(folder), f"withheld/{table_format}_{size}{suffix}")
+                for suffix in ("", "_plain")
             )
             for first in range(0, SIZES[size], FILE_ROWS):
-                for stored in (own, plain):
+                for stored in (governed_table, plain_table):
                     stored.write(old.slice(0, SIZES[size] - first))
-            governed(own, new)
-            appends[f"{form} {size}"] = partial(governed, own, new)
-            appends[f"{form} {size} plain"] = partial(plain.write, new)
+            run_governed_append(governed_table, new)
+            appends[f"{table_format} {size}"] = partial(run_governed_append, governed_table, new)
+            appends[f"{table_format} {size} plain"] = partial(plain_table.write, new)
         times: dict[str, list[float]] = {name: [] for name in appends}
         for name in list(appends) * rounds:
             began = time.perf_counter()

@@ -9,7 +9,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 
-def figure(name: str, value: float, unit: str, floor: float | None, *, rate: bool = False) -> dict[str, Any]:
+def build_metric(
+    name: str, value: float, unit: str, floor: float | None, *, rate: bool = False
+) -> dict[str, Any]:
     """One figure. For a time, the ratio is value over floor. For a rate, the ratio is floor over value."""
     ratio = None if floor is None else (floor / value if rate else value / floor)
     return {
@@ -21,17 +23,19 @@ def figure(name: str, value: float, unit: str, floor: float | None, *, rate: boo
     }
 
 
-def percentile(values: Sequence[float], share: float) -> float:
+def compute_percentile(values: Sequence[float], share: float) -> float:
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * share))]
 
 
-def spread(values: Sequence[float]) -> list[float]:
+def compute_spread(values: Sequence[float]) -> list[float]:
     """Least, median, most."""
     return [round(f(values), 6) for f in (min, statistics.median, max)]
 
 
-def machine(load_before: float, rounds: int, spreads: Mapping[str, Sequence[float]]) -> dict[str, Any]:
+def describe_machine(
+    load_before: float, rounds: int, spreads: Mapping[str, Sequence[float]]
+) -> dict[str, Any]:
     """The machine with its load, and the spread of each measurement (least, median, most)."""
     return {
         "processor": platform.machine(),
@@ -40,11 +44,11 @@ def machine(load_before: float, rounds: int, spreads: Mapping[str, Sequence[floa
         "load_before": round(load_before, 2),
         "load_after": round(os.getloadavg()[0], 2),
         "rounds": rounds,
-        "spread": {name: spread(values) for name, values in spreads.items()},
+        "spread": {name: compute_spread(values) for name, values in spreads.items()},
     }
 
 
-def lines(figures: Iterable[Mapping[str, Any]]) -> str:
+def format_metrics(figures: Iterable[Mapping[str, Any]]) -> str:
     """The figures for a person, one a line."""
     return "\n".join(
         f"{entry['name']:>20}  {entry['value']:.6f} {entry['unit']:<4} floor {entry['floor']}  ratio {entry['ratio']}"

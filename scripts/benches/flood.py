@@ -19,9 +19,9 @@ from typing import Any
 import trio
 
 from benches.decide import Cluster
-from benches.figures import figure, lines, machine
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.gossip.invitees import derive_invitee_key
-from floods import KINDS, MANY, ONE, Flood
+from floods import KINDS, MANY_SOURCES, SINGLE_SOURCE, Flood
 
 SEED = bytes(32)
 TURNS = 3
@@ -30,45 +30,47 @@ BURST_S = 1.5
 IDLE_S = 1.0
 
 
-async def measure(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
+async def measure_floods(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
     port, key = (
         int(cluster.peers[0]["addresses"][0].rpartition("/")[2]),
         bytes.fromhex(cluster.peers[0]["key"]),
     )
-    figures, first = list[dict[str, Any]](), 0
+    metrics, first = list[dict[str, Any]](), 0
 
-    async def ask(**command: Any) -> dict[str, Any]:
-        return await trio.to_thread.run_sync(partial(cluster.ask, 0, **command))
+    async def run_command(**command: Any) -> dict[str, Any]:
+        return await trio.to_thread.run_sync(partial(cluster.run_command, 0, **command))
 
-    async def decisions() -> list[float]:
+    async def measure_decisions() -> list[float]:
         nonlocal first
         first += rounds + 10
-        return list((await ask(do="latency", rounds=rounds, first=first - rounds - 10, quorum=3))["decide"])
+        return list(
+            (await run_command(do="latency", rounds=rounds, first=first - rounds - 10, quorum=3))["decide"]
+        )
 
-    await ask(do="invite", key=derive_invitee_key(SEED).hex())
-    for kind, sources in ((kind, sources) for kind in KINDS for sources in (ONE, MANY)):
+    await run_command(do="invite", key=derive_invitee_key(SEED).hex())
+    for kind, sources in ((kind, sources) for kind in KINDS for sources in (SINGLE_SOURCE, MANY_SOURCES)):
         quiet, flooded, shares, rates = list[float](), list[float](), list[float](), list[float]()
         for _ in range(TURNS):
-            quiet += await decisions()
+            quiet += await measure_decisions()
             flood = Flood(kind, sources, port, key, SEED)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(flood.run)
                 await trio.sleep(BURST_S)
-                cpu, began, tried = (await ask(do="cpu"))["cpu"], trio.current_time(), flood.tried
+                cpu, began, tried = (await run_command(do="cpu"))["cpu"], trio.current_time(), flood.tried
                 await trio.sleep(IDLE_S)
-                shares.append(((await ask(do="cpu"))["cpu"] - cpu) / (trio.current_time() - began))
-                flooded += await decisions()
+                shares.append(((await run_command(do="cpu"))["cpu"] - cpu) / (trio.current_time() - began))
+                flooded += await measure_decisions()
                 rates.append((flood.tried - tried) / (trio.current_time() - began))
                 nursery.cancel_scope.cancel()
             # The kernel still holds connections of the flood.
             await trio.sleep(IDLE_S)
         name = f"{kind}_{len(sources)}"
-        figures += [
-            figure(f"{name}_p50", statistics.median(flooded), "s", statistics.median(quiet)),
-            figure(f"{name}_cpu", statistics.median(shares), "core", None),
-            figure(f"{name}_rate", statistics.median(rates), "1/s", None),
+        metrics += [
+            build_metric(f"{name}_p50", statistics.median(flooded), "s", statistics.median(quiet)),
+            build_metric(f"{name}_cpu", statistics.median(shares), "core", None),
+            build_metric(f"{name}_rate", statistics.median(rates), "1/s", None),
         ]
-    return figures
+    return metrics
 
 
 def main() -> None:
@@ -82,12 +84,16 @@ def main() -> None:
         cluster = Cluster(4, Path(folder), 4 * len(KINDS) * TURNS * (options.rounds + 10))
         try:
             os.nice(19)
-            figures = trio.run(measure, cluster, options.rounds)
+            metrics = trio.run(measure_floods, cluster, options.rounds)
         finally:
             cluster.close()
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "flood", "machine": machine(load, options.rounds, {}), "figures": figures}))
+        print(format_metrics(metrics))
+    print(
+        json.dumps(
+            {"bench": "flood", "machine": describe_machine(load, options.rounds, {}), "figures": metrics}
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from benches.figures import figure, machine
-from benches.hierarchy_network import TRIES_MAX, Cost, Network, forget
-from benches.lineage import took
+from benches.figures import build_metric, describe_machine
+from benches.hierarchy_network import TRIES_MAX, Cost, Network, clear_caches
+from benches.lineage import measure_cpu_seconds
 from comity.attestation.bundles.exporting import collect_bundle_records, export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.state_machines.supporting_records import collect_verification_records
@@ -40,11 +40,11 @@ from comity.protocol.decision_inputs.vouchers import (
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from regions import Border, above, recognition_of
-from stories import roots_of
-from world import ENGINE, START, YEAR, World, policy_body
+from lineage_scenarios import build_genesis_roots
+from linked_coalitions import CarrierMember, build_recognition, create_upper_coalition
+from memory_coalition import ENGINE, START, YEAR, MemoryCoalition, build_policy_body
 
-LEAF: Final = 10
+LEAF_MEMBERS: Final = 10
 COLUMNS: Final = ("age", "time", "inst")
 CLASSES: Final = {name: name for name in ("released", "shared", "plain", "quasi_identifier")}
 VERIFICATIONS: Final = 5
@@ -61,11 +61,11 @@ class Coalition:
     pooled: SignedRecord = field(init=False)
 
     @property
-    def world(self) -> World:
+    def world(self) -> MemoryCoalition:
         return self.network.world
 
     @property
-    def first(self) -> str:
+    def first_member(self) -> str:
         """The member that pools, and carries the result upwards."""
         return self.network.names[0]
 
@@ -79,163 +79,191 @@ class Hierarchy:
         self.all: list[Coalition] = []
         """Each coalition comes after those below it."""
         self._shape, self._seed = shape, seed
-        self.top = self._found(self.names, len(shape) - 1)
-        self._agree(self.top, [])
+        self.top = self._create_coalitions(self.names, len(shape) - 1)
+        self._publish_consents(self.top, [])
 
-    def _found(self, names: Sequence[str], level: int) -> Coalition:
-        part = len(names) // self._shape[level]
-        below = [self._found(names[i : i + part], level - 1) for i in range(0, len(names), part) if level]
+    def _create_coalitions(self, names: Sequence[str], level: int) -> Coalition:
+        subtree_size = len(names) // self._shape[level]
+        below = [
+            self._create_coalitions(names[i : i + subtree_size], level - 1)
+            for i in range(0, len(names), subtree_size)
+            if level
+        ]
         if below:
-            recognised = (recognition_of(lower.world, lower.first[:8], classes=CLASSES) for lower in below)
-            world = above([lower.first for lower in below], *recognised)
+            recognitions = (
+                build_recognition(lower.world, lower.first_member[:8], classes=CLASSES) for lower in below
+            )
+            world = create_upper_coalition([lower.first_member for lower in below], *recognitions)
         else:
-            policy = policy_body(assets=(AssetRule("*/shared/**", "shared"), *policy_body().assets))
-            world = World(names, policy, edition=Edition.FOURTH)
+            policy = build_policy_body(
+                assets=(AssetRule("*/shared/**", "shared"), *build_policy_body().assets)
+            )
+            world = MemoryCoalition(names, policy, edition=Edition.FOURTH)
         self.all.append(Coalition(Network(world, self._seed + len(self.all)), level, below))
         return self.all[-1]
 
-    def _agree(self, coalition: Coalition, higher: list[Coalition]) -> None:
+    def _publish_consents(self, coalition: Coalition, higher: list[Coalition]) -> None:
         """Each owner gives a standing consent, and agrees to the crossing into each level above."""
         for member in coalition.world.members.values():
-            agreed = (
+            transitions = (
                 member.transition("*/shared/**", "cross", to=upper.world.genesis.id) for upper in higher
             )
-            coalition.world.tell(member.owner_policy(any_=("standing", START + YEAR)), *agreed)
+            coalition.world.distribute_records(
+                member.owner_policy(any_=("standing", START + YEAR)), *transitions
+            )
             member.holdings.get_governance()
         for child in coalition.below:
-            self._agree(child, [*higher, coalition])
+            self._publish_consents(child, [*higher, coalition])
 
-    def _begin(self, work: str, actor: str, *coalitions: Coalition) -> None:
+    def _start_metering(self, work: str, actor: str, *coalitions: Coalition) -> None:
         """Begin to count a piece of work in some coalitions. The first one names the level."""
         level, cost = coalitions[0].level, Cost()
         name = "leaf" if not level else "top" if level == self.top.level else "middle"
         self.costs[f"{name} {work}"].append(cost)
         for coalition in coalitions:
-            coalition.network.begin(actor, cost)
+            coalition.network.start_operation(actor, cost)
 
-    def pool(self, on_progress: Callable[[int, int], object] = lambda *_: None) -> None:
+    def pool_results(self, on_progress: Callable[[int, int], object] = lambda *_: None) -> None:
         """Make all versions, and pool them level by level."""
-        for done, coalition in enumerate(self.all, 1):
+        for completed, coalition in enumerate(self.all, 1):
             if coalition.below:
                 coalition.network.run(max(lower.network.now for lower in coalition.below))
-                inputs = [self._cross(lower, coalition) for lower in coalition.below]
+                inputs = [self._transfer_to_parent(lower, coalition) for lower in coalition.below]
             else:
-                inputs = [self._version(coalition, name) for name in coalition.network.names]
-            self._begin("pool", coalition.first, coalition)
+                inputs = [self._materialize_leaf_version(coalition, name) for name in coalition.network.names]
+            self._start_metering("pool", coalition.first_member, coalition)
             for version in inputs:
                 writer = version.header.member
                 records = collect_verification_records(coalition.world[writer].holdings, version.id)
-                coalition.network.hand(writer, {coalition.first} - {writer}, records)
+                coalition.network.deliver_records(writer, {coalition.first_member} - {writer}, records)
             asset = f"shared/result-{coalition.level}" if coalition.below else "plain/result"
-            intent = coalition.world[coalition.first].intent(
+            intent = coalition.world[coalition.first_member].intent(
                 asset, inputs=[i.id for i in inputs], columns=COLUMNS
             )
-            coalition.pooled = _made(coalition, intent)
+            coalition.pooled = _decide_and_materialize(coalition, intent)
             coalition.network.check_safety()
-            on_progress(done, len(self.all))
+            on_progress(completed, len(self.all))
 
-    def _version(self, leaf: Coalition, name: str) -> SignedRecord:
-        self._begin("version", name, leaf)
-        return _made(leaf, leaf.world[name].intent("released", columns=COLUMNS))
+    def _materialize_leaf_version(self, leaf: Coalition, name: str) -> SignedRecord:
+        self._start_metering("version", name, leaf)
+        return _decide_and_materialize(leaf, leaf.world[name].intent("released", columns=COLUMNS))
 
-    def _cross(self, lower: Coalition, upper: Coalition) -> SignedRecord:
+    def _transfer_to_parent(self, lower: Coalition, upper: Coalition) -> SignedRecord:
         """Collect a voucher for a pooled result. Both coalitions then decide on the step that carries it."""
-        border, asset = Border(lower.world, upper.world, lower.first), f"shared/into-{upper.level}"
-        crossing, wanted = border.crossing(lower.pooled, asset=asset)
-        self._begin("voucher", lower.first, lower, upper)
-        _carry(lower, upper, wanted)
-        self._begin("crossing", lower.first, lower, upper)
-        _made(lower, lower.world[lower.first].intent(asset, inputs=[lower.pooled.id], columns=COLUMNS))
-        return _made(upper, border.intent(crossing, asset=asset, columns=COLUMNS))
+        border, asset = (
+            CarrierMember(lower.world, upper.world, lower.first_member),
+            f"shared/into-{upper.level}",
+        )
+        crossing, voucher_target = border.build_crossing(lower.pooled, asset=asset)
+        self._start_metering("voucher", lower.first_member, lower, upper)
+        _collect_vouchers(lower, upper, voucher_target)
+        self._start_metering("crossing", lower.first_member, lower, upper)
+        _decide_and_materialize(
+            lower, lower.world[lower.first_member].intent(asset, inputs=[lower.pooled.id], columns=COLUMNS)
+        )
+        return _decide_and_materialize(upper, border.intent(crossing, asset=asset, columns=COLUMNS))
 
-    def first_leaf(self) -> list[tuple[int, int, int]]:
+    def get_first_leaf_costs(self) -> list[tuple[int, int, int]]:
         """Messages, sent bytes and stored bytes of the first leaf's decisions. Its faults are alike at any size."""
         costs = (*self.costs["leaf version"][: self._shape[0]], self.costs["leaf pool"][0])
         return [(cost.messages, cost.sent, cost.stored.total()) for cost in costs]
 
-    def check(self) -> None:
+    def check_owners_and_vouchers(self) -> None:
         """Stop unless all organizations own the result, and the top checks vouchers."""
-        if lacking := set(self.names).symmetric_difference(_owners(self.top)):
+        if mismatched := set(self.names).symmetric_difference(_iter_owners(self.top)):
             raise SystemExit(
-                f"the owners of the result are wrong in {len(lacking)} names, such as {min(lacking)}"
+                f"the owners of the result are wrong in {len(mismatched)} names, such as {min(mismatched)}"
             )
         for lower in self.top.below[:1]:
-            self.top.network.begin(lower.first, Cost())
-            border, now = Border(lower.world, self.top.world, lower.first), int(self.top.network.now)
-            crossing, wanted = border.crossing(lower.pooled, asset="shared/forged")
-            (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([wanted], now), now)
-            border.fill(collection, now).signatures.popitem()
-            self.top.world.tell(*border.carrier.assemble_voucher(collection, now))
+            self.top.network.start_operation(lower.first_member, Cost())
+            border, now = (
+                CarrierMember(lower.world, self.top.world, lower.first_member),
+                int(self.top.network.now),
+            )
+            crossing, voucher_target = border.build_crossing(lower.pooled, asset="shared/forged")
+            (collection,) = border.carrier.plan_vouchers(
+                border.carrier.check_crossings([voucher_target], now), now
+            )
+            border.collect_signatures(collection, now).signatures.popitem()
+            self.top.world.distribute_records(*border.carrier.assemble_voucher(collection, now))
             intent = border.intent(crossing, asset="shared/forged")
-            if self.top.network.decide(intent, ("permitted", "deferred")).permit is not None:
+            if self.top.network.run_until_decided(intent, ("permitted", "deferred")).permit is not None:
                 raise SystemExit("the top has accepted a voucher with too few words")
 
-    def verified(self, rounds: int) -> tuple[int, list[float]]:
+    def measure_bundle_verification(self, rounds: int) -> tuple[int, list[float]]:
         """The size of the result's bundle, and the CPU seconds to verify it from the top's roots alone."""
         top, seconds = self.top, list[float]()
-        holdings = top.world[top.first].holdings
-        for actuation in holdings.get_all(
-            _body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
+        record_set = top.world[top.first_member].holdings
+        for materialization in record_set.get_all(
+            _get_record_body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
         ):
-            behind = collect_bundle_records([actuation.id], top.world[actuation.member].holdings)
-            holdings.admit(held.record for held in behind.values())
-        data = export_bundle([top.pooled.id], holdings).to_bytes()
+            dependencies = collect_bundle_records(
+                [materialization.id], top.world[materialization.member].holdings
+            )
+            record_set.admit(stored.record for stored in dependencies.values())
+        data = export_bundle([top.pooled.id], record_set).to_bytes()
 
         def verify() -> None:
-            report = verify_bundle(data, roots_of(top.world), {ENGINE: Edition.FOURTH})
+            report = verify_bundle(data, build_genesis_roots(top.world), {ENGINE: Edition.FOURTH})
             if (report.level, len(report.vouched), report.crossed_into) != ("re-judged", len(top.below), ()):
                 raise SystemExit("the bundle does not show a voucher of each coalition below the top")
 
         for _ in range(rounds):
-            forget()
-            seconds.append(took(verify))
+            clear_caches()
+            seconds.append(measure_cpu_seconds(verify))
         return len(data), seconds
 
 
-def _made(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
+def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
     network, writer = coalition.network, coalition.world[intent.header.member]
-    permit: Any = network.decide(intent).permit
-    with network.work(writer.name):
-        actuation = writer.actuate(permit.record)
-    network.keep(writer.name, (held.record for held in writer.holdings.list_permit_records(permit.id)))
-    return actuation
+    permit: Any = network.run_until_decided(intent).permit
+    with network.measure_cpu(writer.name):
+        materialization = writer.record_materialization(permit.record)
+    network.count_stored_bytes(
+        writer.name, (stored.record for stored in writer.holdings.list_permit_records(permit.id))
+    )
+    return materialization
 
 
-def _carry(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
+def _collect_vouchers(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
     """A round of a carrier, repeated until no voucher is due."""
-    network, carrier = lower.network, Border(lower.world, upper.world, lower.first).carrier
+    network, carrier = lower.network, CarrierMember(lower.world, upper.world, lower.first_member).carrier
     for _ in range(TRIES_MAX):
-        with network.work(lower.first):
-            looked = carrier.check_crossings([wanted], now := int(network.now))
-            taken_back = carrier.build_voucher_revocations(looked, now)
+        with network.measure_cpu(lower.first_member):
+            inspections = carrier.check_crossings([wanted], now := int(network.now))
+            withdrawals = carrier.build_voucher_revocations(inspections, now)
             carrier.list_unpublished_epochs(now)
-            due = carrier.plan_vouchers(looked, now)
-        if taken_back or any(look.objection for look in looked.values()):
-            raise SystemExit(f"{lower.first} cannot vouch: {[look.objection for look in looked.values()]}")
+            due = carrier.plan_vouchers(inspections, now)
+        if withdrawals or any(inspection.objection for inspection in inspections.values()):
+            raise SystemExit(
+                f"{lower.first_member} cannot vouch: {[inspection.objection for inspection in inspections.values()]}"
+            )
         for collection in due:
-            network.collect(collection)
+            network.collect_signatures(collection)
             if collection.is_complete:
-                with network.work(lower.first):
+                with network.measure_cpu(lower.first_member):
                     voucher = carrier.assemble_voucher(collection, int(network.now))
-                upper.network.hand(lower.first, upper.network.names, voucher)
+                upper.network.deliver_records(lower.first_member, upper.network.names, voucher)
         if all(collection.is_complete for collection in due):
             return
-    raise SystemExit(f"{lower.first} has not got a voucher")
+    raise SystemExit(f"{lower.first_member} has not got a voucher")
 
 
-def _body(coalition: Coalition, record: bytes, form: Any) -> Any:
-    held: Any = coalition.world[coalition.first].holdings.get(record, form)
-    return held.body
+def _get_record_body(coalition: Coalition, record: bytes, form: Any) -> Any:
+    stored: Any = coalition.world[coalition.first_member].holdings.get(record, form)
+    return stored.body
 
 
-def _owners(coalition: Coalition) -> Iterator[str]:
+def _iter_owners(coalition: Coalition) -> Iterator[str]:
     """The owners of a pooled result. A stand-in counts for the owners of the result that has crossed under its name."""
-    holdings = coalition.world[coalition.first].holdings
-    inputs = holdings.get_all(
-        _body(coalition, coalition.pooled.id, MaterializationRecord).inputs, MaterializationRecord
+    record_set = coalition.world[coalition.first_member].holdings
+    inputs = record_set.get_all(
+        _get_record_body(coalition, coalition.pooled.id, MaterializationRecord).inputs, MaterializationRecord
     )
     groups = (
-        group for actuation in inputs for group in _body(coalition, actuation.body.intent, Intent).classes
+        group
+        for materialization in inputs
+        for group in _get_record_body(coalition, materialization.body.intent, Intent).classes
     )
     origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
     state: Any = coalition.pooled.header.governance
@@ -243,10 +271,10 @@ def _owners(coalition: Coalition) -> Iterator[str]:
     for lower in coalition.below:
         is_owner = any(is_placeholder_owner(owner, lower.world.genesis.id) for owner in state.owners)
         if is_owner and compute_origin_digest(coalition.world.genesis.id, [lower.pooled.id]) in origins:
-            yield from _owners(lower)
+            yield from _iter_owners(lower)
 
 
-def means(costs: Sequence[Cost]) -> dict[str, float]:
+def compute_mean_costs(costs: Sequence[Cost]) -> dict[str, float]:
     """The figures of some pieces of work, in `UNITS`."""
     rows = [
         (
@@ -261,18 +289,24 @@ def means(costs: Sequence[Cost]) -> dict[str, float]:
     return dict(zip(UNITS, map(statistics.fmean, zip(*rows, strict=True)), strict=True))
 
 
-def shape_of(text: str) -> tuple[int, ...]:
+def parse_hierarchy_shape(text: str) -> tuple[int, ...]:
     """The members at each level for a number of organizations."""
-    counts = (LEAF, *range(MEMBERS_MAX, 1, -1))
-    for shape in ((LEAF,), *((LEAF, a) for a in counts), *((LEAF, a, b) for a in counts for b in counts)):
+    counts = (LEAF_MEMBERS, *range(MEMBERS_MAX, 1, -1))
+    for shape in (
+        (LEAF_MEMBERS,),
+        *((LEAF_MEMBERS, a) for a in counts),
+        *((LEAF_MEMBERS, a, b) for a in counts for b in counts),
+    ):
         if str(math.prod(shape)) == text:
             return shape
-    raise argparse.ArgumentTypeError(f"{text} is not {LEAF} times one or two numbers up to {MEMBERS_MAX}")
+    raise argparse.ArgumentTypeError(
+        f"{text} is not {LEAF_MEMBERS} times one or two numbers up to {MEMBERS_MAX}"
+    )
 
 
-def _progress(what: str) -> Callable[[int, int], None]:
+def _make_progress_callback(what: str) -> Callable[[int, int], None]:
     def on_progress(done: int, total: int) -> None:
-        if done == total or not done % LEAF:
+        if done == total or not done % LEAF_MEMBERS:
             print(f"  {what}: {done} of {total}", file=sys.stderr, flush=True)
         # A real node does not collect the garbage among the objects of all the other nodes.
         gc.freeze()
@@ -283,42 +317,53 @@ def _progress(what: str) -> Callable[[int, int], None]:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench hierarchy", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
-    usual = [shape_of(size) for size in ("10", "100", "1000")]
-    parser.add_argument("--sizes", type=shape_of, nargs="+", default=usual, help="numbers of organizations")
+    default_shapes = [parse_hierarchy_shape(size) for size in ("10", "100", "1000")]
+    parser.add_argument(
+        "--sizes",
+        type=parse_hierarchy_shape,
+        nargs="+",
+        default=default_shapes,
+        help="numbers of organizations",
+    )
     parser.add_argument("--seed", type=int, default=0, help="chooses the liars, outages and lost messages")
     options = parser.parse_args()
-    load, figures, spreads = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
+    load, metrics, spreads = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
     leaves = list[object]()
     table = [f"{'':<22}{'count':>6}" + "".join(f"{f'{name} {unit}':>12}" for name, unit in UNITS.items())]
     for shape in options.sizes:
         hierarchy, size = Hierarchy(shape, options.seed), math.prod(shape)
         gc.freeze()
-        hierarchy.pool(_progress(f"{size} organizations, coalitions that have pooled"))
-        hierarchy.check()
-        leaves.append(hierarchy.first_leaf())
+        hierarchy.pool_results(_make_progress_callback(f"{size} organizations, coalitions that have pooled"))
+        hierarchy.check_owners_and_vouchers()
+        leaves.append(hierarchy.get_first_leaf_costs())
         if leaves[-1] != leaves[0]:
             raise SystemExit(f"the decisions of the first leaf have another cost among {size} organizations")
         for work, costs in hierarchy.costs.items():
-            name, row = f"{size} {work}", means(costs)
-            figures += (figure(f"{name} {metric}", row[metric], unit, None) for metric, unit in UNITS.items())
-            spreads[f"{name} cpu"] = [means([cost])["cpu"] for cost in costs]
+            name, row = f"{size} {work}", compute_mean_costs(costs)
+            metrics += (
+                build_metric(f"{name} {metric}", row[metric], unit, None) for metric, unit in UNITS.items()
+            )
+            spreads[f"{name} cpu"] = [compute_mean_costs([cost])["cpu"] for cost in costs]
             table.append(f"{name:<22}{len(costs):>6}" + "".join(f"{mean:>12.1f}" for mean in row.values()))
         try:
-            length, seconds = hierarchy.verified(VERIFICATIONS)
+            length, seconds = hierarchy.measure_bundle_verification(VERIFICATIONS)
         except VerificationError as exc:
             raise SystemExit(f"the bundle of {size} organizations does not verify: {exc}") from exc
-        spreads[f"{size} verify"], median = [1e3 * took for took in seconds], 1e3 * statistics.median(seconds)
-        figures += (
-            figure(f"{size} bundle", length / 1e3, "kB", None),
-            figure(f"{size} verify", median, "ms", None),
+        spreads[f"{size} verify"], median = (
+            [1e3 * elapsed_s for elapsed_s in seconds],
+            1e3 * statistics.median(seconds),
+        )
+        metrics += (
+            build_metric(f"{size} bundle", length / 1e3, "kB", None),
+            build_metric(f"{size} verify", median, "ms", None),
         )
         table.append(f"{size} bundle: {length / 1e3:.0f} kB, verified in {median:.0f} ms, {size} owners")
     if not options.json:
         print(
             *table, "The decisions of the first leaf take the same messages and bytes at each size.", sep="\n"
         )
-    described = machine(load, 1, spreads) | {"seed": options.seed}
-    print(json.dumps({"bench": "hierarchy", "machine": described, "figures": figures}))
+    machine_info = describe_machine(load, 1, spreads) | {"seed": options.seed}
+    print(json.dumps({"bench": "hierarchy", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -39,11 +39,11 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from regions import answer_of
-from simulation import LIARS, Faults, Simulation
-from world import World
+from linked_coalitions import respond_to_voucher_request
+from memory_coalition import MemoryCoalition
+from voting_simulation import BYZANTINE_VOTERS, NetworkFaults, Simulation
 
-FAULTS: Final = Faults(loss=0.02, duplicate=0.02, slow=0.01)
+FAULTS: Final = NetworkFaults(loss=0.02, duplicate=0.02, slow=0.01)
 WAIT_S: Final = 30
 """Simulated seconds in which every message arrives that is not lost."""
 TRIES_MAX: Final = 60
@@ -57,7 +57,7 @@ CACHES: Final = [
 """Verified vouchers, checked keys and answers of rules. Real members share none of them."""
 
 
-def forget() -> None:
+def clear_caches() -> None:
     for cache in CACHES:
         cache.cache_clear()
 
@@ -75,60 +75,68 @@ class Cost:
 class Network(Simulation):
     """A coalition with as many faulty members as it tolerates: one is down, and the others lie."""
 
-    def __init__(self, world: World, seed: int) -> None:
+    def __init__(self, world: MemoryCoalition, seed: int) -> None:
         super().__init__(world, seed, FAULTS)
         self.names = sorted(world.members)
         self.tolerated = (len(self.names) - 1) // 3
-        ways = self._random.sample(sorted(LIARS), max(self.tolerated - 1, 0))
-        self.lies = dict(zip(reversed(self.names), ways, strict=False))
+        behaviors = self._random.sample(sorted(BYZANTINE_VOTERS), max(self.tolerated - 1, 0))
+        self.lies = dict(zip(reversed(self.names), behaviors, strict=False))
         self.cost, self._worked_last = Cost(), ""
         self._kept = set[tuple[str, bytes]]()
 
-    def begin(self, actor: str, cost: Cost) -> None:
+    def start_operation(self, actor: str, cost: Cost) -> None:
         """Begin a piece of work. Another honest member is down for all of it. A liar supports its own work."""
-        self.liars = {name: LIARS[way] for name, way in self.lies.items() if name != actor}
+        self.liars = {
+            name: BYZANTINE_VOTERS[behavior] for name, behavior in self.lies.items() if name != actor
+        }
         honest = [name for name in self.names if name != actor and name not in self.lies]
         self.down = {self._random.choice(honest): (self.now, math.inf)} if self.tolerated else {}
         self.cost, self._worked_last = cost, ""
 
     @contextmanager
-    def work(self, name: str) -> Generator[None]:
+    def measure_cpu(self, name: str) -> Generator[None]:
         """Count a member's CPU time. It begins with empty caches if another member has worked since."""
         if name != self._worked_last:
-            forget()
+            clear_caches()
         self._worked_last, began = name, time.process_time()
         yield
         self.cost.cpu[name] += time.process_time() - began
 
-    def keep(self, name: str, records: Iterable[SignedRecord]) -> None:
+    def count_stored_bytes(self, name: str, records: Iterable[SignedRecord]) -> None:
         for record in records:
             self.cost.stored[name] += 0 if (name, record.id) in self._kept else len(record.to_bytes())
             self._kept.add((name, record.id))
 
     def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
-        with self.work(name):
+        with self.measure_cpu(name):
             if isinstance(event, VoteRequestArrived):
-                event = VoteRequestArrived(*_anew([event.ask]), _anew(event.attached))
+                event = VoteRequestArrived(
+                    *_decode_fresh_copies([event.ask]), _decode_fresh_copies(event.attached)
+                )
             elif isinstance(event, VoteArrived):
-                event = VoteArrived(event.ask, *_anew([event.vote]))
+                event = VoteArrived(event.ask, *_decode_fresh_copies([event.vote]))
             effects = super().handle(name, event)
         for effect in effects:
             if isinstance(effect, StoreOwnRecords | StoreRecords | StoreVote):
-                self.keep(name, [effect.vote] if isinstance(effect, StoreVote) else effect.records)
+                self.count_stored_bytes(
+                    name, [effect.vote] if isinstance(effect, StoreVote) else effect.records
+                )
         return effects
 
     def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
         if source == target:
-            self.at(self.now, deliver)
+            self.schedule_at(self.now, deliver)
         else:
-            self._count(source, message)
+            self._count_message(source, message)
             super().send(source, target, deliver)
 
-    def _count(self, source: str, message: Any) -> None:
+    def _count_message(self, source: str, message: Any) -> None:
         began = time.process_time()
         match message:
-            case VoteRequestArrived(ask, attached):
-                message = VoteRequestFrame(ask.to_bytes(), tuple(record.to_bytes() for record in attached))
+            case VoteRequestArrived(vote_request, attached):
+                message = VoteRequestFrame(
+                    vote_request.to_bytes(), tuple(record.to_bytes() for record in attached)
+                )
             case VoteArrived(_, vote):
                 message = VoteFrame(vote.to_bytes())
             case VoterAbstained():
@@ -139,19 +147,19 @@ class Network(Simulation):
         self.cost.sent += len(encode_frame(message))
         self.cost.cpu[source] += time.process_time() - began
 
-    def hand(self, source: str, targets: Iterable[str], records: Sequence[SignedRecord]) -> None:
+    def deliver_records(self, source: str, targets: Iterable[str], records: Sequence[SignedRecord]) -> None:
         """Bring records to members, as a fetch or an offer does."""
         for name in targets:
             if name != source:
-                self._count(source, RecordsFrame(tuple(record.to_bytes() for record in records)))
-            with self.work(name):
-                admitted = self.world[name].holdings.admit(_anew(records)).admitted
-            self.keep(name, (held.record for held in admitted))
+                self._count_message(source, RecordsFrame(tuple(record.to_bytes() for record in records)))
+            with self.measure_cpu(name):
+                admitted = self.world[name].holdings.admit(_decode_fresh_copies(records)).admitted
+            self.count_stored_bytes(name, (stored.record for stored in admitted))
 
-    def decide(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
+    def run_until_decided(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
         """Let time pass until an intent has one of some standings."""
         name = intent.header.member
-        self.request(name, IntentFiled(intent))
+        self.drive_requester(name, IntentFiled(intent))
         for _ in range(TRIES_MAX):
             self.run(self.now + WAIT_S)
             tracked = self.world[name].requester.get_tracked_intent(intent.id)
@@ -161,28 +169,28 @@ class Network(Simulation):
                 raise SystemExit(f"a step of {name} was not permitted: {tracked and tracked.causes}")
         raise SystemExit(f"a step of {name} is still {self.settled.get(intent.id)}")
 
-    def collect(self, collection: PendingVoucher) -> None:
+    def collect_signatures(self, collection: PendingVoucher) -> None:
         """Ask all members for their words, as a carrier's node does, and wait for the answers."""
         carrier = collection.request.statement.carrier
 
-        def ask(member: str, request: VoucherRequestFrame) -> None:
-            self.send(carrier, member, lambda: answer(member, request), request)
+        def send_request(member: str, request: VoucherRequestFrame) -> None:
+            self.send(carrier, member, lambda: send_response(member, request), request)
 
-        def answer(member: str, request: VoucherRequestFrame) -> None:
-            if (reply := self._answer(member, request)) is not None:
-                self.send(member, carrier, lambda: take(member, reply), reply)
+        def send_response(member: str, request: VoucherRequestFrame) -> None:
+            if (reply := self._build_voucher_response(member, request)) is not None:
+                self.send(member, carrier, lambda: handle_response(member, reply), reply)
 
-        def take(member: str, reply: PeerResponse) -> None:
-            with self.work(carrier):
-                again = None if collection.is_complete else collection.handle_response(member, reply)
-            if again is not None:
-                ask(member, again)
+        def handle_response(member: str, reply: PeerResponse) -> None:
+            with self.measure_cpu(carrier):
+                retry_request = None if collection.is_complete else collection.handle_response(member, reply)
+            if retry_request is not None:
+                send_request(member, retry_request)
 
         for name in self.names:
-            ask(name, collection.request)
+            send_request(name, collection.request)
         self.run(self.now + WAIT_S)
 
-    def _answer(self, member: str, request: VoucherRequestFrame) -> PeerResponse | None:
+    def _build_voucher_response(self, member: str, request: VoucherRequestFrame) -> PeerResponse | None:
         match self.lies.get(member):
             case "mute":
                 return None
@@ -197,14 +205,16 @@ class Network(Simulation):
                 request = replace(request, statement=replace(statement, not_after=statement.not_after - 1))
             case _:
                 pass
-        holdings, records = self.world[member].holdings, tuple(map(decode_record, request.records))
-        self.keep(member, (record for record in records if holdings.peek(record.id) is None))
-        with self.work(member):
-            answer = answer_of(self.world[member], request, int(self.now))
-        self.keep(member, map(decode_record, answer.records[:1]) if isinstance(answer, RecordsFrame) else ())
-        return answer
+        record_set, records = self.world[member].holdings, tuple(map(decode_record, request.records))
+        self.count_stored_bytes(member, (record for record in records if record_set.peek(record.id) is None))
+        with self.measure_cpu(member):
+            response = respond_to_voucher_request(self.world[member], request, int(self.now))
+        self.count_stored_bytes(
+            member, map(decode_record, response.records[:1]) if isinstance(response, RecordsFrame) else ()
+        )
+        return response
 
 
-def _anew(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
+def _decode_fresh_copies(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
     """Records as a receiver decodes them, without the results that the sender's objects have cached."""
     return tuple(decode_record(record.to_bytes()) for record in records)

@@ -13,31 +13,31 @@ import os
 import statistics
 import time
 
-from benches.figures import figure, lines, machine
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.node.client import InputSpec, NodeClient, OutputSpec, StepRequest
-from organizations import CONTEXT, DIGEST, Organization, founded_organizations
-from studies import BASE, policy
+from organizations import CONTEXT, DIGEST, OrganizationProcess, run_organizations
+from study_coalitions import BASE, build_policy_toml
 
-WARMING = 20
+WARMUP_ROUNDS = 20
 
 
-def found_own(member: Organization, text: str) -> None:
+def create_single_member_coalition(member: OrganizationProcess, text: str) -> None:
     """Give a member a coalition of one under a policy."""
     site = member.home.parent / "site"
     (site / "policy.toml").write_text(text)
     (site / "policy.cedar").write_text(BASE)
     files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "own")
-    member.comity("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
-    member.comity("coalition", "join", site / "own")
-    member.comity("node", "status", "--until", "all", "--coalition", "own")
+    member.run_command("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
+    member.run_command("coalition", "join", site / "own")
+    member.run_command("node", "status", "--until", "all", "--coalition", "own")
     automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
-    member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
+    member.run_command("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
 
 
-def timed(client: NodeClient, asset: str, inputs: list[InputSpec], outcome: str) -> float:
+def measure_step_request(client: NodeClient, asset: str, inputs: list[InputSpec], outcome: str) -> float:
     """Seconds until a step has its answer."""
     outputs = [OutputSpec(asset, media_type="text/csv")]
-    form = StepRequest(
+    request = StepRequest(
         "dagster",
         asset,
         "step",
@@ -50,11 +50,11 @@ def timed(client: NodeClient, asset: str, inputs: list[InputSpec], outcome: str)
         wait_s=10.0,
     )
     began = time.perf_counter()
-    answer = client.submit_step(form)
-    took = time.perf_counter() - began
-    if answer.outcome != outcome:
-        raise SystemExit(f"{asset}: {answer}")
-    return took
+    response = client.submit_step(request)
+    elapsed_s = time.perf_counter() - began
+    if response.outcome != outcome:
+        raise SystemExit(f"{asset}: {response}")
+    return elapsed_s
 
 
 def main() -> None:
@@ -63,28 +63,33 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=200, help="decisions")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    with founded_organizations() as members:
+    with run_organizations() as members:
         own, *partners = members.values()
-        found_own(own, policy({"*/inside/**": "internal"}))
-        own.make(own.step("inside/patients"))
+        create_single_member_coalition(own, build_policy_toml({"*/inside/**": "internal"}))
+        own.materialize_output(own.submit_step("inside/patients"))
         for partner in partners:
             partner.kill()
-        client, read = NodeClient.from_directory(own.home), [InputSpec("inside/patients")]
+        client, inputs = NodeClient.from_directory(own.home), [InputSpec("inside/patients")]
         pairs = [
-            (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))
-            for n in range(WARMING + options.rounds)
+            (
+                measure_step_request(client, f"inside/made-{n}", inputs, "execute"),
+                measure_step_request(client, "free", [], "ungoverned"),
+            )
+            for n in range(WARMUP_ROUNDS + options.rounds)
         ]
         logged = [json.loads(line) for line in own.log.read_text().splitlines()]
     in_node = [line["ms"] / 1_000 for line in logged if line["event"] == "decided"][-options.rounds :]
-    decided, free = ([pair[side] for pair in pairs[WARMING:]] for side in (0, 1))
-    figures = [
-        figure("decision_p50", statistics.median(in_node), "s", None),
-        figure("request_p50", statistics.median(decided), "s", statistics.median(free)),
+    decided, ungoverned = ([pair[side] for pair in pairs[WARMUP_ROUNDS:]] for side in (0, 1))
+    metrics = [
+        build_metric("decision_p50", statistics.median(in_node), "s", None),
+        build_metric("request_p50", statistics.median(decided), "s", statistics.median(ungoverned)),
     ]
-    described = machine(load, options.rounds, {"decision": in_node, "request": decided, "ungoverned": free})
+    machine_info = describe_machine(
+        load, options.rounds, {"decision": in_node, "request": decided, "ungoverned": ungoverned}
+    )
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "home", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "home", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import nacl.bindings
 
-from benches.coalition import COLUMNS, build, names
-from benches.figures import figure, lines, machine
+from benches.coalition import COLUMNS, build_bench_coalition, generate_member_names
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
@@ -32,35 +32,39 @@ from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import PAYLOAD_TYPE, encode_dsse_pae
 from comity.protocol.serialization.identifiers import sha256
-from stories import permit_of, share
-from world import ENGINES, START, World
+from lineage_scenarios import copy_execution_records, obtain_permit
+from memory_coalition import ENGINES, START, MemoryCoalition
 
 MEMBERS: Final = 4
-WIDTH: Final = 8
+LAYER_WIDTH: Final = 8
 """Assets in a layer. Each is made from two of the layer before."""
-ANOTHER_ENGINE: Final = {sha256(b"an engine that cast none of these votes"): Edition.SECOND}
+UNRELATED_ENGINE: Final = {sha256(b"an engine that cast none of these votes"): Edition.SECOND}
 """With this engine, no vote is judged again, and the report stops at `signed`."""
 
 
-def pipeline(layers: int) -> tuple[bytes, Roots, Bundle]:
+def build_pipeline_bundle(layers: int) -> tuple[bytes, Roots, Bundle]:
     """A bundle of the last layer, encoded, with its roots."""
-    world = build(MEMBERS)
-    writers = names(MEMBERS)[:2]
-    before: list[bytes] = []
+    world = build_bench_coalition(MEMBERS)
+    writers = generate_member_names(MEMBERS)[:2]
+    previous_layer: list[bytes] = []
     for layer in range(layers):
         name = writers[layer % 2]
         if layer:
-            share(world, writers[1 - layer % 2], name)
-        before = [_made(world, name, layer, index, before) for index in range(WIDTH)]
-    holdings = world[writers[(layers - 1) % 2]].holdings
-    bundle = export_bundle(before, holdings)
+            copy_execution_records(world, writers[1 - layer % 2], name)
+        previous_layer = [
+            _materialize_asset(world, name, layer, index, previous_layer) for index in range(LAYER_WIDTH)
+        ]
+    record_set = world[writers[(layers - 1) % 2]].holdings
+    bundle = export_bundle(previous_layer, record_set)
     genesis = world.genesis.id
     return bundle.to_bytes(), Roots(genesis, 0, genesis, "bench", START), bundle
 
 
-def _made(world: World, name: str, layer: int, index: int, before: list[bytes]) -> bytes:
+def _materialize_asset(
+    world: MemoryCoalition, name: str, layer: int, index: int, before: list[bytes]
+) -> bytes:
     organization = world[name]
-    inputs = {before[index], before[(index + 1) % WIDTH]} if before else set[bytes]()
+    inputs = {before[index], before[(index + 1) % LAYER_WIDTH]} if before else set[bytes]()
     intent = organization.intent(
         f"plain/l{layer}-{index}",
         inputs=tuple(inputs),
@@ -68,11 +72,11 @@ def _made(world: World, name: str, layer: int, index: int, before: list[bytes]) 
         run=f"run-{layer}",
         purpose="survival_study",
     )
-    permit = permit_of(world, intent, organization.evidence(intent))
-    return organization.actuate(permit).id
+    permit = obtain_permit(world, intent, organization.evidence(intent))
+    return organization.record_materialization(permit).id
 
 
-def signed_bytes(bundle: Bundle) -> list[tuple[bytes, bytes]]:
+def extract_signed_messages(bundle: Bundle) -> list[tuple[bytes, bytes]]:
     """For every signature, return the signature followed by the signed bytes, as libsodium expects it, and the key."""
     from comity.attestation.authority.signing import compute_key_id
 
@@ -94,7 +98,7 @@ def signed_bytes(bundle: Bundle) -> list[tuple[bytes, bytes]]:
     ]
 
 
-def took(work: Callable[[], Any]) -> float:
+def measure_cpu_seconds(work: Callable[[], Any]) -> float:
     """CPU seconds of some work, without waiting and without other processes. Garbage is collected before."""
     gc.collect()
     began = time.process_time()
@@ -102,26 +106,26 @@ def took(work: Callable[[], Any]) -> float:
     return time.process_time() - began
 
 
-def measure(layers: int, rounds: int) -> tuple[dict[str, list[float]], BundleReport, int, int]:
+def measure_verification(layers: int, rounds: int) -> tuple[dict[str, list[float]], BundleReport, int, int]:
     """CPU seconds for the whole bundle, by turns: bare signatures, `signed`, `re-judged`."""
-    data, roots, bundle = pipeline(layers)
-    signed = signed_bytes(bundle)
+    data, roots, bundle = build_pipeline_bundle(layers)
+    signed = extract_signed_messages(bundle)
 
-    def bare() -> None:
+    def verify_signatures_only() -> None:
         for message, key in signed:
             nacl.bindings.crypto_sign_open(message, key)
 
     report = verify_bundle(data, roots, ENGINES)
-    if report.level != "re-judged" or verify_bundle(data, roots, ANOTHER_ENGINE).level != "signed":
+    if report.level != "re-judged" or verify_bundle(data, roots, UNRELATED_ENGINE).level != "signed":
         raise SystemExit(f"not the levels that are measured: {report.why_not_rejudged}")
     # An outsider's process holds only the bundle, not the four organizations that made it.
     gc.collect()
     gc.freeze()
     times: dict[str, list[float]] = {"bare": [], "signed": [], "rejudged": []}
     for _ in range(rounds):
-        times["bare"].append(took(bare))
-        times["signed"].append(took(lambda: verify_bundle(data, roots, ANOTHER_ENGINE)))
-        times["rejudged"].append(took(lambda: verify_bundle(data, roots, ENGINES)))
+        times["bare"].append(measure_cpu_seconds(verify_signatures_only))
+        times["signed"].append(measure_cpu_seconds(lambda: verify_bundle(data, roots, UNRELATED_ENGINE)))
+        times["rejudged"].append(measure_cpu_seconds(lambda: verify_bundle(data, roots, ENGINES)))
     return times, report, len(data), len(signed)
 
 
@@ -129,17 +133,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench lineage", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
     parser.add_argument("--rounds", type=int, default=10, help="verifications of the bundle at each level")
-    parser.add_argument("--layers", type=int, default=24, help=f"layers of {WIDTH} assets")
+    parser.add_argument("--layers", type=int, default=24, help=f"layers of {LAYER_WIDTH} assets")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    print(f"  making {options.layers * WIDTH} assets", file=sys.stderr, flush=True)
-    times, report, size, signatures = measure(options.layers, options.rounds)
+    print(f"  making {options.layers * LAYER_WIDTH} assets", file=sys.stderr, flush=True)
+    times, report, size, signatures = measure_verification(options.layers, options.rounds)
     rates = {name: report.records / statistics.median(values) for name, values in times.items()}
-    figures = [
-        figure("verify_rate", rates["signed"], "1/s", rates["bare"], rate=True),
-        figure("rejudge_rate", rates["rejudged"], "1/s", rates["bare"], rate=True),
+    metrics = [
+        build_metric("verify_rate", rates["signed"], "1/s", rates["bare"], rate=True),
+        build_metric("rejudge_rate", rates["rejudged"], "1/s", rates["bare"], rate=True),
     ]
-    described = machine(load, options.rounds, times) | {
+    machine_info = describe_machine(load, options.rounds, times) | {
         "records": report.records,
         "signatures": signatures,
         "votes": report.votes_rejudged,
@@ -147,8 +151,8 @@ def main() -> None:
         "kinds": report.kinds,
     }
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "lineage", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "lineage", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

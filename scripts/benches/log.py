@@ -18,9 +18,9 @@ from random import Random
 from typing import Final
 
 from benches.bridge import Coalition
-from benches.figures import figure, lines, machine
-from benches.grow import DECIDED_S, STARTS, decide_and_make, process_mb
-from benches.past import add_past, store_of
+from benches.figures import build_metric, describe_machine, format_metrics
+from benches.grow import DECISION_TIMEOUT_S, STARTS, read_process_memory_mb, run_small_step
+from benches.past import add_past_decisions, get_store_path
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Checkpoint, cosign, sign_note
 from comity.attestation.logs.origins import build_cosigner_verifier
@@ -41,10 +41,10 @@ from comity.node.store.queries import Store
 from comity.node.store.state_rows import CheckpointRow
 from comity.node.store.tables import SCHEMA_WITH_MERKLE_LOG
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from houses import short_folder
-from older_stores import make_older, sql
+from in_process_nodes import create_short_temp_dir
+from older_stores import downgrade_store, execute_sql
 
-RECORDS: Final = 6
+RECORDS_PER_DECISION: Final = 6
 """Leaves of one decision: intent, ask, vote, permit, start and actuation."""
 YEAR_S: Final = 365 * DAY_S
 PROOFS: Final = 500
@@ -65,34 +65,34 @@ UNITS: Final = {
     "start": "s",
     "start_mb": "MB",
 }
-Taken = dict[str, list[float]]
+Samples = dict[str, list[float]]
 
 
-def fill(coalition: Coalition, size: int) -> None:
+def fill_log(coalition: Coalition, size: int) -> None:
     """Let the node make one decision, stop it, and copy that decision until the log has a size."""
     (home,) = coalition.homes
     coalition.start()
-    coalition.equip(home)
-    decide_and_make(NodeClient.from_directory(home.path, timeout_s=DECIDED_S), "plain/model", "model")
+    coalition.issue_automation_credential(home)
+    run_small_step(NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S), "plain/model", "model")
     coalition.stop(0)
-    decisions = -(-size // RECORDS)
-    add_past([home], 0, decisions, YEAR_S, YEAR_S // decisions)
+    decisions = -(-size // RECORDS_PER_DECISION)
+    add_past_decisions([home], 0, decisions, YEAR_S, YEAR_S // decisions)
 
 
-def sign_hours(home: NodeDirectory) -> None:
+def sign_hourly_checkpoints(home: NodeDirectory) -> None:
     """Store the checkpoints that the node would have kept of its past."""
     key = SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
     name, ((origin,),) = (
         build_cosigner_verifier(read_config(home.config).node, key.public_key).name,
-        sql(store_of(home), "SELECT origin FROM logs"),
+        execute_sql(get_store_path(home), "SELECT origin FROM logs"),
     )
-    hours = sql(
-        store_of(home),
+    hours = execute_sql(
+        get_store_path(home),
         "SELECT max(position) + 1, max(at) FROM leaves JOIN records USING (id) WHERE at < ? GROUP BY at / ?",
         int(time.time()) - HOUR_S,
         HOUR_S,
     )
-    with closing(Store(store_of(home))) as store, store.open_batch():
+    with closing(Store(get_store_path(home))) as store, store.open_batch():
         for size, at in hours:
             note = sign_note(
                 str(Checkpoint(origin, size, LogTree(store, 0).compute_root(0, size))), origin, key
@@ -104,73 +104,73 @@ def sign_hours(home: NodeDirectory) -> None:
             )
 
 
-def proofs(home: NodeDirectory) -> Taken:
+def measure_proofs(home: NodeDirectory) -> Samples:
     """Make and verify proofs at random places, under checkpoints near the end of the log."""
-    taken, chance = Taken(inclusion=[], consistency=[]), Random(1)
-    with closing(Store(store_of(home))) as store:
+    samples, rng = Samples(inclusion=[], consistency=[]), Random(1)
+    with closing(Store(get_store_path(home))) as store:
         hash_of, count = LogTree(store, 0).compute_root, store.count_leaves()
         for _ in range(PROOFS):
-            size = count - chance.randrange(count // 100)
-            at = chance.randrange(1, size)
+            size = count - rng.randrange(count // 100)
+            at = rng.randrange(1, size)
             root, old_root, (leaf,) = hash_of(0, size), hash_of(0, at), store.read_leaves(at, at + 1)
             began = time.perf_counter()
             has_leaf = is_included(hash_leaf(leaf), at, size, build_inclusion_proof(at, size, hash_of), root)
             between = time.perf_counter()
             has_grown = is_consistent(at, size, build_consistency_proof(at, size, hash_of), old_root, root)
-            taken["consistency"].append(1000 * (time.perf_counter() - between))
-            taken["inclusion"].append(1000 * (between - began))
+            samples["consistency"].append(1000 * (time.perf_counter() - between))
+            samples["inclusion"].append(1000 * (between - began))
             if not (has_leaf and has_grown):
                 raise SystemExit(f"a proof at {at} of {size} is wrong")
-    return taken
+    return samples
 
 
-def reports(coalition: Coalition, size: int, out: Path) -> Taken:
+def measure_audit_reports(coalition: Coalition, size: int, out: Path) -> Samples:
     """Let the node make the decisions of one more day, and time their report. Copied votes would not verify."""
     (home,) = coalition.homes
-    coalition.restart(0)
-    client, taken = NodeClient.from_directory(home.path, timeout_s=DECIDED_S), Taken()
+    coalition.restart_and_wait_until_voting(0)
+    client, samples = NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S), Samples()
 
-    def timed(name: str, *words: str | Path) -> None:
+    def time_command(name: str, *words: str | Path) -> None:
         began = time.perf_counter()
         subprocess.run([Path(sys.executable).with_name("comity"), *words], stdout=sys.stderr, check=True)
-        taken.setdefault(name, []).append(time.perf_counter() - began)
+        samples.setdefault(name, []).append(time.perf_counter() - began)
 
     audit = ("audit", "--home", home.path, "--since", format_utc_timestamp(int(time.time())))
-    timed("earlier", *audit, "--out", out / "earlier")
-    for number in range(size // RECORDS * DAY_S // YEAR_S):
-        decide_and_make(client, f"plain/day-{number}", f"day-{number}")
+    time_command("earlier", *audit, "--out", out / "earlier")
+    for number in range(size // RECORDS_PER_DECISION * DAY_S // YEAR_S):
+        run_small_step(client, f"plain/day-{number}", f"day-{number}")
     short = ("_short", "--after", str(out / "earlier"))
-    for number, (ending, *after) in enumerate([("",), *[short] * SHORT_REPORTS]):
+    for number, (suffix, *after) in enumerate([("",), *[short] * SHORT_REPORTS]):
         report = out / str(number)
-        timed(f"audit{ending}", *audit, *after, "--out", report)
-        timed(f"verify{ending}", "verify", report, "--roots", home.roots, "--require", "whole")
-        taken[f"report{ending}_mb"] = [sum(path.stat().st_size for path in report.rglob("*")) / 1e6]
-    timed("verify_after", "verify", out / "1", "--after", out / "earlier")
-    return taken
+        time_command(f"audit{suffix}", *audit, *after, "--out", report)
+        time_command(f"verify{suffix}", "verify", report, "--roots", home.roots, "--require", "whole")
+        samples[f"report{suffix}_mb"] = [sum(path.stat().st_size for path in report.rglob("*")) / 1e6]
+    time_command("verify_after", "verify", out / "1", "--after", out / "earlier")
+    return samples
 
 
-def starts(coalition: Coalition, name: str, count: int) -> Taken:
-    taken = [(coalition.start_again(0), process_mb(coalition.pids[0])) for _ in range(count)]
+def measure_restarts(coalition: Coalition, name: str, count: int) -> Samples:
+    samples = [(coalition.restart_node(0), read_process_memory_mb(coalition.pids[0])) for _ in range(count)]
     coalition.stop(0)
-    return {name: [seconds for seconds, _ in taken], f"{name}_mb": [mb for _, mb in taken]}
+    return {name: [seconds for seconds, _ in samples], f"{name}_mb": [mb for _, mb in samples]}
 
 
-def upgrade(coalition: Coalition, before: Path | None) -> Taken:
+def measure_upgrade(coalition: Coalition, before: Path | None) -> Samples:
     """Remove the log and count its bytes. Then start the earlier commit, if there is one, and this one."""
     coalition.stop(0)
-    store = store_of(coalition.homes[0])
+    store = get_store_path(coalition.homes[0])
     used = (
         "SELECT (page_count - freelist_count) * page_size "
         "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
     )
-    ((count,),), ((with_log,),) = sql(store, "SELECT count(*) FROM leaves"), sql(store, used)
-    make_older(store, SCHEMA_WITH_MERKLE_LOG - 1)
-    taken = Taken(bytes_per_record=[(with_log - sql(store, used)[0][0]) / count])
+    ((count,),), ((with_log,),) = execute_sql(store, "SELECT count(*) FROM leaves"), execute_sql(store, used)
+    downgrade_store(store, SCHEMA_WITH_MERKLE_LOG - 1)
+    samples = Samples(bytes_per_record=[(with_log - execute_sql(store, used)[0][0]) / count])
     if before is not None:
         coalition.environment = os.environ | {"PYTHONPATH": str(before.resolve() / "src")}
-        taken |= starts(coalition, "floor_start", STARTS)
+        samples |= measure_restarts(coalition, "floor_start", STARTS)
         coalition.environment = None
-    return taken | starts(coalition, "upgrade", 1) | starts(coalition, "start", STARTS)
+    return samples | measure_restarts(coalition, "upgrade", 1) | measure_restarts(coalition, "start", STARTS)
 
 
 def main() -> None:
@@ -180,20 +180,22 @@ def main() -> None:
     parser.add_argument("--before", type=Path, help="a checkout of the last commit without logs")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    with short_folder() as place, closing(Coalition(place, members=1)) as coalition:
-        fill(coalition, options.size)
-        sign_hours(coalition.homes[0])
-        taken = (
-            proofs(coalition.homes[0])
-            | reports(coalition, options.size, place / "report")
-            | upgrade(coalition, options.before)
+    with create_short_temp_dir() as folder, closing(Coalition(folder, members=1)) as coalition:
+        fill_log(coalition, options.size)
+        sign_hourly_checkpoints(coalition.homes[0])
+        samples = (
+            measure_proofs(coalition.homes[0])
+            | measure_audit_reports(coalition, options.size, folder / "report")
+            | measure_upgrade(coalition, options.before)
         )
-    described = machine(load, PROOFS, taken)
-    middle = {name: values[1] for name, values in described["spread"].items()}
-    figures = [figure(name, middle[name], unit, middle.get(f"floor_{name}")) for name, unit in UNITS.items()]
+    machine_info = describe_machine(load, PROOFS, samples)
+    medians = {name: values[1] for name, values in machine_info["spread"].items()}
+    metrics = [
+        build_metric(name, medians[name], unit, medians.get(f"floor_{name}")) for name, unit in UNITS.items()
+    ]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "log", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "log", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

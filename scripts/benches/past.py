@@ -24,15 +24,15 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import sha256
-from older_stores import sql
+from older_stores import execute_sql
 
 ASSETS: Final = 100
 """Assets that the past decisions made in turn."""
 SPAN_S: Final = 1_000_000
 """Seconds between the first past decision and the real one, unless the caller names another time."""
-BATCH: Final = 5_000
+BATCH_SIZE: Final = 5_000
 """Decisions that are committed together."""
-SIGNING: Final = 2
+SIGNING_PROCESSES: Final = 2
 """Processes that sign, each for its own part of the assets."""
 
 
@@ -48,11 +48,11 @@ class Decision:
     actuation: SignedRecord
 
 
-def store_of(home: NodeDirectory) -> Path:
+def get_store_path(home: NodeDirectory) -> Path:
     return read_config(home.config).get_store_path(home.path)
 
 
-def add_past(
+def add_past_decisions(
     homes: Sequence[NodeDirectory], first: int, last: int, span_s: int = SPAN_S, every_s: int = 1
 ) -> None:
     """Add decisions to the store of the first home, whose node has made a decision and is stopped.
@@ -61,26 +61,26 @@ def add_past(
         first, last: the numbers of the decisions, from `first` to before `last`.
         span_s, every_s: the seconds from decision 0 to the real one, and from one past decision to the next.
     """
-    store = Store(store_of(homes[0]))
+    store = Store(get_store_path(homes[0]))
     try:
-        copying = _Copying(store, homes, span_s, every_s)
+        copier = _DecisionCopier(store, homes, span_s, every_s)
     finally:
         store.close()
     # The past would be late under the checkpoints that the node has signed.
-    sql(store_of(homes[0]), "DELETE FROM checkpoints")
+    execute_sql(get_store_path(homes[0]), "DELETE FROM checkpoints")
     # The processes begin while the store is closed, because they inherit whatever is open.
-    start = multiprocessing.get_context("fork")
-    pipes = [start.SimpleQueue() for _ in range(SIGNING)]
+    fork_context = multiprocessing.get_context("fork")
+    pipes = [fork_context.SimpleQueue() for _ in range(SIGNING_PROCESSES)]
     for part, pipe in enumerate(pipes):
-        numbers = range(first + part, last, SIGNING)
-        start.Process(target=copying.write, args=(numbers, pipe), daemon=True).start()
-    store = Store(store_of(homes[0]))
+        numbers = range(first + part, last, SIGNING_PROCESSES)
+        fork_context.Process(target=copier.write_copies, args=(numbers, pipe), daemon=True).start()
+    store = Store(get_store_path(homes[0]))
     try:
-        for begin in range(first, last, BATCH):
+        for begin in range(first, last, BATCH_SIZE):
             with store.open_batch():
                 heads = [
-                    _keep(store, pipes[(number - first) % SIGNING].get())
-                    for number in range(begin, min(begin + BATCH, last))
+                    _store_decision(store, pipes[(number - first) % SIGNING_PROCESSES].get())
+                    for number in range(begin, min(begin + BATCH_SIZE, last))
                 ]
                 for head in heads[-ASSETS:]:
                     store.advance_head(head)
@@ -88,12 +88,12 @@ def add_past(
         store.close()
 
 
-class _Copying:
+class _DecisionCopier:
     """Signs copies of the newest decision in a store."""
 
     def __init__(self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int) -> None:
         self._span_s, self._every_s = span_s, every_s
-        self._model = _decision(store)
+        self._model = _load_latest_decision(store)
         self._signers = {
             read_config(home.config).member: SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
             for home in homes
@@ -101,12 +101,12 @@ class _Copying:
         self._newest: dict[str, bytes] = {}
         self._earlier_s = 0
 
-    def write(self, numbers: Iterable[int], pipe: Any) -> None:
+    def write_copies(self, numbers: Iterable[int], pipe: Any) -> None:
         """Put a copy of the decision for each number into a pipe."""
         for number in numbers:
-            pipe.put(self._copy(number))
+            pipe.put(self._copy_decision(number))
 
-    def _copy(self, number: int) -> Decision:
+    def _copy_decision(self, number: int) -> Decision:
         model = self._model
         self._earlier_s = self._span_s - number * self._every_s
         body: Any = decode_body(model.intent)
@@ -116,20 +116,27 @@ class _Copying:
         item = msgspec.structs.replace(group.items[0], generation=generation, previous=previous)
         run = RunReference("bench", f"past-{number}", "step", "job")
         groups = (msgspec.structs.replace(group, asset=asset, items=(item,)),)
-        intent = self._again(model.intent, (), classes=groups, run=run)
-        about = (intent.id,)
-        ask = self._again(model.ask, about, intent=intent.id)
-        votes = tuple(self._again(vote, about, intent=intent.id, ask=ask.id) for vote in model.votes)
+        intent = self._sign_modified_copy(model.intent, (), classes=groups, run=run)
+        subject = (intent.id,)
+        vote_request = self._sign_modified_copy(model.ask, subject, intent=intent.id)
+        votes = tuple(
+            self._sign_modified_copy(vote, subject, intent=intent.id, ask=vote_request.id)
+            for vote in model.votes
+        )
         ids = tuple(sorted(vote.id for vote in votes))
-        permit = self._again(model.permit, about, intent=intent.id, ask=ask.id, votes=ids)
+        permit = self._sign_modified_copy(
+            model.permit, subject, intent=intent.id, ask=vote_request.id, votes=ids
+        )
         shared_fields = {"intent": intent.id, "permit": permit.id, "asset": asset}
-        start = self._again(model.start, (permit.id,), run=run, **shared_fields)
+        start = self._sign_modified_copy(model.start, (permit.id,), run=run, **shared_fields)
         version = {"start": start.id, "generation": generation, "previous": previous}
-        actuation = self._again(model.actuation, (permit.id,), **shared_fields, **version)
-        self._newest[asset] = actuation.id
-        return Decision(intent, ask, votes, permit, start, actuation)
+        materialization = self._sign_modified_copy(model.actuation, (permit.id,), **shared_fields, **version)
+        self._newest[asset] = materialization.id
+        return Decision(intent, vote_request, votes, permit, start, materialization)
 
-    def _again(self, record: SignedRecord, subject: tuple[bytes, ...], **changes: Any) -> SignedRecord:
+    def _sign_modified_copy(
+        self, record: SignedRecord, subject: tuple[bytes, ...], **changes: Any
+    ) -> SignedRecord:
         body = encode(msgspec.structs.replace(decode_body(record), **changes))
         header = msgspec.structs.replace(
             record.header,
@@ -140,30 +147,32 @@ class _Copying:
         return sign_record(header, body, self._signers[header.member])
 
 
-def _keep(store: Store, decision: Decision) -> Head:
+def _store_decision(store: Store, decision: Decision) -> Head:
     """Store a decision of this node and its version. Returns the version's head."""
-    intent, ask, actuation = decision.intent, decision.ask, decision.actuation
-    body: Any = decode_body(actuation)
-    asked: Any = decode_body(intent)
-    row = IntentRow(intent.id, asked.run.run, "step", sha256(intent.id), "permitted", b"", intent.header.at)
+    intent, vote_request, materialization = decision.intent, decision.ask, decision.actuation
+    body: Any = decode_body(materialization)
+    intent_body: Any = decode_body(intent)
+    row = IntentRow(
+        intent.id, intent_body.run.run, "step", sha256(intent.id), "permitted", b"", intent.header.at
+    )
     store.save_intent(row)
-    store.put_vote_request_once(intent.id, ask.header.at, ask)
+    store.put_vote_request_once(intent.id, vote_request.header.at, vote_request)
     for vote in decision.votes:
         if vote.header.member == intent.header.member:
-            store.put_vote_once(intent.id, ask.header.at, vote)
-    store.put((intent, decision.permit, decision.start, actuation), own=True)
+            store.put_vote_once(intent.id, vote_request.header.at, vote)
+    store.put((intent, decision.permit, decision.start, materialization), own=True)
     store.put(decision.votes)
-    coalition = actuation.header.coalition or b""
-    slot = compute_slot_subject(coalition, actuation.header.member, body.asset, "", body.generation)
-    store.index_under_subject(slot, actuation.id)
-    return Head(coalition, body.asset, "", body.generation, actuation.id)
+    coalition = materialization.header.coalition or b""
+    slot = compute_slot_subject(coalition, materialization.header.member, body.asset, "", body.generation)
+    store.index_under_subject(slot, materialization.id)
+    return Head(coalition, body.asset, "", body.generation, materialization.id)
 
 
-def _decision(store: Store) -> Decision:
+def _load_latest_decision(store: Store) -> Decision:
     """The newest decision in a store."""
-    (actuation,) = store.find_by_kind("actuation", limit=1)
-    body: Any = decode_body(actuation)
+    (materialization,) = store.find_by_kind("actuation", limit=1)
+    body: Any = decode_body(materialization)
     intent, permit, start = store.get([body.intent, body.permit, body.start])
-    permitted: Any = decode_body(permit)
-    (ask,) = store.get([permitted.ask])
-    return Decision(intent, ask, tuple(store.get(permitted.votes)), permit, start, actuation)
+    permit_body: Any = decode_body(permit)
+    (vote_request,) = store.get([permit_body.ask])
+    return Decision(intent, vote_request, tuple(store.get(permit_body.votes)), permit, start, materialization)

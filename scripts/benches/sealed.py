@@ -14,11 +14,11 @@ import sys
 import time
 from pathlib import Path
 
-from benches.figures import figure, lines, machine
-from benches.home import found_own
+from benches.figures import build_metric, describe_machine, format_metrics
+from benches.home import create_single_member_coalition
 from comity.node.client.key_transport import import_crypto_module
-from organizations import founded_organizations
-from studies import policy
+from organizations import run_organizations
+from study_coalitions import build_policy_toml
 
 STEP = """
 import json, resource, sys, time, comity, numpy, pyarrow
@@ -40,16 +40,16 @@ else:
 KINDS = ("sealed", "clear")
 
 
-def bare_s(file: Path) -> float:
+def measure_raw_encryption(file: Path) -> float:
     """Seconds to encrypt as many bytes as a file has, and to decrypt them, in parts that are thrown away."""
-    key, part, library = os.urandom(32), os.urandom(262_144), import_crypto_module()
+    key, chunk, library = os.urandom(32), os.urandom(262_144), import_crypto_module()
     encryptor, decryptor = (
         library.Cobblestone256Encryptor(key, b""),
         library.Cobblestone256Decryptor(key, b""),
     )
     began = time.perf_counter()
-    for _ in range(file.stat().st_size // len(part)):
-        decryptor.update(encryptor.update(part))
+    for _ in range(file.stat().st_size // len(chunk)):
+        decryptor.update(encryptor.update(chunk))
     return time.perf_counter() - began
 
 
@@ -60,44 +60,60 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=100, help="the size of each file")
     parser.add_argument("--partitions", type=int, default=0, help="partitions of the input")
     options = parser.parse_args()
-    load, taken = os.getloadavg()[0], dict[str, list[float]]()
-    with founded_organizations() as members:
+    load, samples = os.getloadavg()[0], dict[str, list[float]]()
+    with run_organizations() as members:
         own, *partners = members.values()
-        found_own(own, 'sealed = ["secret"]\n' + policy({"*/sealed/**": "secret", "*/clear/**": "open"}))
-        own.comity("node", "backup", own.home.parent / "backup")
+        create_single_member_coalition(
+            own, 'sealed = ["secret"]\n' + build_policy_toml({"*/sealed/**": "secret", "*/clear/**": "open"})
+        )
+        own.run_command("node", "backup", own.home.parent / "backup")
         for partner in partners:
             partner.kill()
         store = own.home.parent / "store"
         store.mkdir()
         (store / "step.py").write_text(STEP)
 
-        def run(kind: str, work: str) -> str:
-            words = (store / "step.py", own.home, store, kind, options.megabytes, options.partitions, work)
+        def run_step(kind: str, work: str) -> str:
+            arguments = (
+                store / "step.py",
+                own.home,
+                store,
+                kind,
+                options.megabytes,
+                options.partitions,
+                work,
+            )
             return subprocess.run(
-                [sys.executable, *map(str, words)], check=True, stdout=subprocess.PIPE, text=True
+                [sys.executable, *map(str, arguments)], check=True, stdout=subprocess.PIPE, text=True
             ).stdout
 
         for kind in KINDS:
-            run(kind, "fill")
+            run_step(kind, "fill")
         for _ in range(options.rounds):
             for kind in KINDS:
                 began = time.perf_counter()
-                step_s, memory = json.loads(run(kind, "copy"))
+                step_s, memory = json.loads(run_step(kind, "copy"))
                 measured = {"process": time.perf_counter() - began, "step": step_s, "memory": memory}
                 for name, value in measured.items():
-                    taken.setdefault(f"{name}_{kind}", []).append(value)
-            taken.setdefault("bare", []).append(bare_s(store / "clear/result.parquet"))
-    middle = {name: statistics.median(values) for name, values in taken.items()}
-    figures = [
-        figure("process", middle["process_sealed"], "s", middle["process_clear"]),
-        figure("step", middle["step_sealed"], "s", middle["step_clear"]),
-        figure("step_and_bare", middle["step_sealed"], "s", middle["step_clear"] + middle["bare"]),
-        figure("memory", middle["memory_sealed"], "MB", middle["memory_clear"]),
+                    samples.setdefault(f"{name}_{kind}", []).append(value)
+            samples.setdefault("bare", []).append(measure_raw_encryption(store / "clear/result.parquet"))
+    medians = {name: statistics.median(values) for name, values in samples.items()}
+    metrics = [
+        build_metric("process", medians["process_sealed"], "s", medians["process_clear"]),
+        build_metric("step", medians["step_sealed"], "s", medians["step_clear"]),
+        build_metric("step_and_bare", medians["step_sealed"], "s", medians["step_clear"] + medians["bare"]),
+        build_metric("memory", medians["memory_sealed"], "MB", medians["memory_clear"]),
     ]
     if not options.json:
-        print(lines(figures))
+        print(format_metrics(metrics))
     print(
-        json.dumps({"bench": "sealed", "machine": machine(load, options.rounds, taken), "figures": figures})
+        json.dumps(
+            {
+                "bench": "sealed",
+                "machine": describe_machine(load, options.rounds, samples),
+                "figures": metrics,
+            }
+        )
     )
 
 

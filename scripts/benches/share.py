@@ -21,12 +21,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from agents import configure
-from benches.figures import figure, lines, machine
-from benches.share_links import delayed
-from node_processes import ProcessMember, process_studies
-from ports import free_ports
-from studies import INSTITUTE, NORTH, SOUTH, policy
+from agents import update_node_config
+from benches.figures import build_metric, describe_machine, format_metrics
+from benches.share_links import start_delay_proxy
+from node_processes import ProcessMember, run_process_studies
+from ports import find_free_ports
+from study_coalitions import INSTITUTE, NORTH, SOUTH, build_policy_toml
 
 STEP: Final = """
 import json, sys, time, comity, numpy, pyarrow
@@ -54,10 +54,10 @@ FIRST_RANGE_MB: Final = 2.097
 """A step gets the first range before its block begins, so a rate leaves it out."""
 PARTS: Final = ("loopback", "direct", "relay", "partitions")
 _DECISIONS: Final = itertools.count()
-Taken = defaultdict[str, list[float]]
+Samples = defaultdict[str, list[float]]
 
 
-class Pair:
+class SharingPair:
     """A writer that shares the asset `released`, and its reader."""
 
     def __init__(self, place: Path, writer: ProcessMember, reader: ProcessMember) -> None:
@@ -66,120 +66,132 @@ class Pair:
         (place / "code/step.py").write_text(STEP)
         writer.comity("share", "released", "--to", INSTITUTE)
 
-    def step(self, asset: str, megabytes: float = 0, partitions: int = 0) -> subprocess.Popen[str]:
+    def start_step(self, asset: str, megabytes: float = 0, partitions: int = 0) -> subprocess.Popen[str]:
         """Begin to write an asset, or to read it if its name has the writer's. `folder` goes through a folder."""
         home = (self.reader if "/" in asset else self.writer).home
         exchange = self.place / "exchange" if asset.endswith("folder") else ""
-        words = (sys.executable, self.place / "code/step.py", home, asset, megabytes, partitions, exchange)
-        return subprocess.Popen(list(map(str, words)), stdout=subprocess.PIPE, text=True)
+        argv = (sys.executable, self.place / "code/step.py", home, asset, megabytes, partitions, exchange)
+        return subprocess.Popen(list(map(str, argv)), stdout=subprocess.PIPE, text=True)
 
-    def read(self) -> list[float]:
-        return list(json.loads(ended(self.step(f"{NORTH}/released"))))
+    def measure_read(self) -> list[float]:
+        return list(json.loads(wait_for_output(self.start_step(f"{NORTH}/released"))))
 
-    def decision_s(self) -> float:
+    def measure_decision(self) -> float:
         """The time of a decision that needs the votes of both. A failure ends the benchmark."""
         time.sleep(DECIDE_EVERY_S)
         began = time.perf_counter()
-        answer = self.reader.step(f"plain/d{next(_DECISIONS)}")
-        if answer.outcome != "execute":
-            raise SystemExit(f"a decision has failed: {answer}")
+        response = self.reader.step(f"plain/d{next(_DECISIONS)}")
+        if response.outcome != "execute":
+            raise SystemExit(f"a decision has failed: {response}")
         return time.perf_counter() - began
 
-    def file(self) -> Path:
+    def find_shared_file(self) -> Path:
         return max((self.writer.home / "shared").glob("*/*/*"), key=lambda path: path.stat().st_size)
 
 
 @contextmanager
-def pair_for(part: str) -> Generator[Pair]:
-    with process_studies() as here:
-        (port,) = free_ports(1)
+def start_pair(part: str) -> Generator[SharingPair]:
+    with run_process_studies() as studies:
+        (port,) = find_free_ports(1)
         # Through a relay, a request passes the proxy twice.
         added_s = {"direct": ROUND_TRIP_S, "relay": ROUND_TRIP_S / 2}.get(part)
-        public = port if added_s is None else delayed(port, added_s)
+        public = port if added_s is None else start_delay_proxy(port, added_s)
         name = SOUTH if part == "relay" else NORTH
-        listening = here.member(name, "--listen", f"127.0.0.1:{port}", "--address", f"127.0.0.1:{public}")
-        configure(listening, relay_tables=True)
-        members = [*([here.member(NORTH)] if part == "relay" else []), listening, here.member(INSTITUTE)]
-        here.found("study", members, policy({"*/**": "open"}))
-        yield Pair(here.place, members[0], members[-1])
+        listening = studies.member(name, "--listen", f"127.0.0.1:{port}", "--address", f"127.0.0.1:{public}")
+        update_node_config(listening, relay_tables=True)
+        members = [
+            *([studies.member(NORTH)] if part == "relay" else []),
+            listening,
+            studies.member(INSTITUTE),
+        ]
+        studies.create_coalition("study", members, build_policy_toml({"*/**": "open"}))
+        yield SharingPair(studies.place, members[0], members[-1])
 
 
-def ended(process: subprocess.Popen[str]) -> str:
+def wait_for_output(process: subprocess.Popen[str]) -> str:
     output = process.communicate()[0]
     if process.returncode:
         raise SystemExit("a process of the benchmark has failed")
     return output
 
 
-def cpu_s(member: ProcessMember) -> float:
+def read_cpu_s(member: ProcessMember) -> float:
     fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def memory_mb(member: ProcessMember, field: str) -> float:
+def read_memory_mb(member: ProcessMember, field: str) -> float:
     return int(re.findall(rf"{field}:\s*(\d+)", Path(f"/proc/{member.pid}/status").read_text())[0]) / 1024
 
 
-def floor(pair: Pair, kind: str) -> tuple[float, float]:
+def measure_baseline_transfer(pair: SharingPair, kind: str) -> tuple[float, float]:
     """The CPU seconds of both ends, and the seconds, for the shared file."""
-    words = [sys.executable, "-P", "-m", "benches.share_links", kind, str(pair.file()), str(*free_ports(1))]
+    argv = [
+        sys.executable,
+        "-P",
+        "-m",
+        "benches.share_links",
+        kind,
+        str(pair.find_shared_file()),
+        str(*find_free_ports(1)),
+    ]
     variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
-    ends = []
-    for more in ([], ["receive"]):
-        ends.append(
-            end := subprocess.Popen(
-                words + more, stdout=subprocess.PIPE, text=True, cwd=pair.place, env=variables
+    endpoints = []
+    for extra_arguments in ([], ["receive"]):
+        endpoints.append(
+            endpoint := subprocess.Popen(
+                argv + extra_arguments, stdout=subprocess.PIPE, text=True, cwd=pair.place, env=variables
             )
         )
-        assert end.stdout is not None
-        end.stdout.readline()
-    sent, received = (json.loads(ended(end)) for end in ends)
+        assert endpoint.stdout is not None
+        endpoint.stdout.readline()
+    sent, received = (json.loads(wait_for_output(endpoint)) for endpoint in endpoints)
     return sent[0] + received[0], received[1]
 
 
-def loopback(pair: Pair, taken: Taken, megabytes: float, rounds: int) -> None:
+def measure_loopback(pair: SharingPair, taken: Samples, megabytes: float, rounds: int) -> None:
     """Memory is the peak above a node that has passed one small table, and no large one."""
     key = "-x509 -newkey ed25519 -nodes -subj /CN=bare -keyout tls.pem -out tls.pem"
     subprocess.run(["openssl", "req", *key.split()], cwd=pair.place, check=True, capture_output=True)
-    ended(pair.step("released"))
-    pair.read()
+    wait_for_output(pair.start_step("released"))
+    pair.measure_read()
     nodes = {"writer": pair.writer, "reader": pair.reader}
-    before = {name: memory_mb(node, "VmRSS") for name, node in nodes.items()}
-    ended(pair.step("released", megabytes))
-    taken["upload_memory MB"].append(memory_mb(pair.writer, "VmHWM") - before["writer"])
+    before = {name: read_memory_mb(node, "VmRSS") for name, node in nodes.items()}
+    wait_for_output(pair.start_step("released", megabytes))
+    taken["upload_memory MB"].append(read_memory_mb(pair.writer, "VmHWM") - before["writer"])
     for _ in range(rounds):
-        began = sum(map(cpu_s, nodes.values()))
-        step_cpu, seconds = pair.read()
-        taken["nodes_cpu s"].append(sum(map(cpu_s, nodes.values())) - began)
+        began = sum(map(read_cpu_s, nodes.values()))
+        step_cpu, seconds = pair.measure_read()
+        taken["nodes_cpu s"].append(sum(map(read_cpu_s, nodes.values())) - began)
         taken["step_cpu s"].append(step_cpu)
         taken["read s"].append(seconds)
         for kind in ("libp2p", "tls"):
-            cpu, seconds = floor(pair, kind)
+            cpu, seconds = measure_baseline_transfer(pair, kind)
             taken[f"{kind}_cpu s"].append(cpu)
             taken[f"{kind} s"].append(seconds)
     for name, node in nodes.items():
-        taken[f"{name}_memory MB"].append(memory_mb(node, "VmHWM") - before[name])
+        taken[f"{name}_memory MB"].append(read_memory_mb(node, "VmHWM") - before[name])
 
 
-def with_decisions(pair: Pair, taken: Taken, part: str, rounds: int) -> None:
+def measure_read_with_decisions(pair: SharingPair, taken: Samples, part: str, rounds: int) -> None:
     """The rate of a read, with verifying and parsing, and the decisions during it."""
-    pair.decision_s()
+    pair.measure_decision()
     for _ in range(rounds):
-        taken[f"{part}_idle s"] += [pair.decision_s() for _ in range(8)]
-        step = pair.step(f"{NORTH}/released")
+        taken[f"{part}_idle s"] += [pair.measure_decision() for _ in range(8)]
+        step = pair.start_step(f"{NORTH}/released")
         assert step.stdout is not None
         step.stdout.readline()
         while step.poll() is None:
-            taken[f"{part}_decision s"].append(pair.decision_s())
-        megabytes = pair.file().stat().st_size / 1_000_000 - FIRST_RANGE_MB
-        taken[f"{part}_rate MB/s"].append(megabytes / json.loads(ended(step))[1])
+            taken[f"{part}_decision s"].append(pair.measure_decision())
+        megabytes = pair.find_shared_file().stat().st_size / 1_000_000 - FIRST_RANGE_MB
+        taken[f"{part}_rate MB/s"].append(megabytes / json.loads(wait_for_output(step))[1])
 
 
-def partitions(pair: Pair, taken: Taken, count: int, megabytes: float, rounds: int) -> None:
+def measure_partitions(pair: SharingPair, taken: Samples, count: int, megabytes: float, rounds: int) -> None:
     for _, asset in itertools.product(range(rounds), ("released", "folder")):
         for work, name in (("write", asset), ("read", f"{NORTH}/{asset}")):
             began = time.perf_counter()
-            ended(pair.step(name, megabytes, count))
+            wait_for_output(pair.start_step(name, megabytes, count))
             taken[f"{work}_{asset} s"].append(time.perf_counter() - began)
             if name == "released":
                 began = time.perf_counter()
@@ -198,32 +210,38 @@ def main() -> None:
     parser.add_argument("--megabytes", type=float, default=400, help="on the loopback; half on other links")
     parser.add_argument("--partitions", type=int, default=1_000, help="the number of partitions")
     parser.add_argument("--partition-megabytes", type=float, default=0.001, help="the size of a partition")
-    options, load, taken = parser.parse_args(), os.getloadavg()[0], Taken(list)
+    options, load, samples = parser.parse_args(), os.getloadavg()[0], Samples(list)
     for part in options.parts:
-        with pair_for(part) as pair:
+        with start_pair(part) as pair:
             if part == "partitions":
-                partitions(pair, taken, options.partitions, options.partition_megabytes, options.rounds)
+                measure_partitions(
+                    pair, samples, options.partitions, options.partition_megabytes, options.rounds
+                )
                 continue
             if part == "loopback":
-                loopback(pair, taken, options.megabytes, options.rounds)
+                measure_loopback(pair, samples, options.megabytes, options.rounds)
             else:
-                ended(pair.step("released", options.megabytes / 2))
-            with_decisions(pair, taken, part, options.rounds)
-    middle = {label.split()[0]: statistics.median(values) for label, values in taken.items()}
-    floors = {
+                wait_for_output(pair.start_step("released", options.megabytes / 2))
+            measure_read_with_decisions(pair, samples, part, options.rounds)
+    medians = {label.split()[0]: statistics.median(values) for label, values in samples.items()}
+    baselines = {
         "nodes_cpu": "libp2p_cpu",
         "read": "tls",
         **{f"{part}_decision": f"{part}_idle" for part in PARTS},
     }
-    floors |= {f"{work}_released": f"{work}_folder" for work in ("write", "read")}
-    figures = [
-        figure(name, middle[name], unit, middle.get(floors.get(name, "")))
-        for name, unit in map(str.split, taken)
-        if name not in floors.values()
+    baselines |= {f"{work}_released": f"{work}_folder" for work in ("write", "read")}
+    metrics = [
+        build_metric(name, medians[name], unit, medians.get(baselines.get(name, "")))
+        for name, unit in map(str.split, samples)
+        if name not in baselines.values()
     ]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "share", "machine": machine(load, options.rounds, taken), "figures": figures}))
+        print(format_metrics(metrics))
+    print(
+        json.dumps(
+            {"bench": "share", "machine": describe_machine(load, options.rounds, samples), "figures": metrics}
+        )
+    )
 
 
 if __name__ == "__main__":

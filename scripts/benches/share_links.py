@@ -26,22 +26,22 @@ from comity.gossip.libp2p_host import CHUNK_BYTES as PIECE_BYTES
 from comity.gossip.libp2p_host import MembersSwarm, MuxedByteStream, PeerId, build_host, run_host
 from comity.gossip.libp2p_relay import open_stream
 
-PART_BYTES = 1_048_576
-BARE = TProtocol("/bare/1.0.0")
+CHUNK_BYTES = 1_048_576
+BASELINE_PROTOCOL = TProtocol("/bare/1.0.0")
 SENDER, RECEIVER = b"s" * 32, b"r" * 32
 
 
-def delayed(port: int, round_trip_s: float) -> int:
+def start_delay_proxy(port: int, round_trip_s: float) -> int:
     """Serve a port of the loopback whose connections reach `port` with a longer round trip. Returns that port."""
     server = socket.create_server(("127.0.0.1", 0))
 
-    def take(source: socket.socket, queue: SimpleQueue[tuple[float, bytes]]) -> None:
+    def enqueue_chunks(source: socket.socket, queue: SimpleQueue[tuple[float, bytes]]) -> None:
         with suppress(OSError):
-            while data := source.recv(PART_BYTES):
+            while data := source.recv(CHUNK_BYTES):
                 queue.put((time.monotonic() + round_trip_s / 2, data))
         queue.put((0.0, b""))
 
-    def give(sink: socket.socket, queue: SimpleQueue[tuple[float, bytes]]) -> None:
+    def forward_chunks(sink: socket.socket, queue: SimpleQueue[tuple[float, bytes]]) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for due, data in iter(queue.get, (0.0, b"")):
@@ -49,50 +49,50 @@ def delayed(port: int, round_trip_s: float) -> int:
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
 
-    def accept() -> None:
+    def accept_connections() -> None:
         while True:
             with suppress(OSError):
-                ends = server.accept()[0], socket.create_connection(("127.0.0.1", port))
-                for source, sink in (ends, ends[::-1]):
+                sockets = server.accept()[0], socket.create_connection(("127.0.0.1", port))
+                for source, sink in (sockets, sockets[::-1]):
                     queue = SimpleQueue[tuple[float, bytes]]()
-                    threading.Thread(target=take, args=(source, queue), daemon=True).start()
-                    threading.Thread(target=give, args=(sink, queue), daemon=True).start()
+                    threading.Thread(target=enqueue_chunks, args=(source, queue), daemon=True).start()
+                    threading.Thread(target=forward_chunks, args=(sink, queue), daemon=True).start()
 
-    threading.Thread(target=accept, daemon=True).start()
+    threading.Thread(target=accept_connections, daemon=True).start()
     return int(server.getsockname()[1])
 
 
-def ready() -> tuple[float, float]:
+def signal_ready() -> tuple[float, float]:
     print(flush=True)
     return time.process_time(), time.perf_counter()
 
 
-def report(began: tuple[float, float]) -> None:
+def print_timings(began: tuple[float, float]) -> None:
     print(json.dumps([time.process_time() - began[0], time.perf_counter() - began[1]]), flush=True)
 
 
-def over_tls(file: Path, port: int, *, receives: bool) -> None:
+def transfer_over_tls(file: Path, port: int, *, receives: bool) -> None:
     """The sender's key and certificate are in `tls.pem` of the working directory."""
     if receives:
         context = ssl.create_default_context(cafile="tls.pem")
         with context.wrap_socket(
             socket.create_connection(("127.0.0.1", port)), server_hostname="bare"
         ) as link:
-            began, part, count = ready(), bytearray(PART_BYTES), file.stat().st_size
+            began, buffer, count = signal_ready(), bytearray(CHUNK_BYTES), file.stat().st_size
             while count:
-                count -= link.recv_into(part) or sys.exit("the sender has ended early")
+                count -= link.recv_into(buffer) or sys.exit("the sender has ended early")
     else:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain("tls.pem")
         with socket.create_server(("127.0.0.1", port)) as server, file.open("rb") as source:
-            began = ready()
+            began = signal_ready()
             with context.wrap_socket(server.accept()[0], server_side=True) as link:
-                while data := source.read(PART_BYTES):
+                while data := source.read(CHUNK_BYTES):
                     link.sendall(data)
-    report(began)
+    print_timings(began)
 
 
-async def over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: FBT001  # trio passes no keywords
+async def transfer_over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: FBT001  # trio passes no keywords
     """One stream between two hosts as a node builds them, with Noise."""
     own, other = (RECEIVER, SENDER) if receives else (SENDER, RECEIVER)
     host, peer = build_host(own, "noise"), PeerId.from_pubkey(create_new_key_pair(other).public_key)
@@ -100,7 +100,7 @@ async def over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: F
     assert isinstance(swarm, MembersSwarm)
     swarm.members = frozenset([peer])
 
-    async def send(stream: INetStream) -> None:
+    async def send_file(stream: INetStream) -> None:
         pipe = MuxedByteStream(stream)
         with file.open("rb") as source:
             while data := source.read(PIECE_BYTES):
@@ -108,24 +108,24 @@ async def over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: F
         await pipe.read()
         done.set()
 
-    host.set_stream_handler(BARE, send)
+    host.set_stream_handler(BASELINE_PROTOCOL, send_file)
     async with run_host(host, swarm, [] if receives else [address]):
         if receives:
             await swarm.dial(address, peer)
-            began, count = ready(), (await trio.Path(file).stat()).st_size
-            pipe = MuxedByteStream(await open_stream(swarm.connections[peer][0], [BARE]))
+            began, count = signal_ready(), (await trio.Path(file).stat()).st_size
+            pipe = MuxedByteStream(await open_stream(swarm.connections[peer][0], [BASELINE_PROTOCOL]))
             await pipe.widen_receive_window()
             while count:
                 count -= len(await pipe.read()) or sys.exit("the sender has ended early")
             await pipe.write(b"end")
         else:
-            began = ready()
+            began = signal_ready()
             await done.wait()
-        report(began)
+        print_timings(began)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "tls":
-        over_tls(Path(sys.argv[2]), int(sys.argv[3]), receives="receive" in sys.argv)
+        transfer_over_tls(Path(sys.argv[2]), int(sys.argv[3]), receives="receive" in sys.argv)
     else:
-        trio.run(over_libp2p, Path(sys.argv[2]), int(sys.argv[3]), "receive" in sys.argv)
+        trio.run(transfer_over_libp2p, Path(sys.argv[2]), int(sys.argv[3]), "receive" in sys.argv)

@@ -18,10 +18,10 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-from benches.figures import figure, lines, machine, spread
+from benches.figures import build_metric, compute_spread, describe_machine, format_metrics
 
 COMITY: Final = [str(Path(sys.executable).with_name("comity"))]
-FLOORS: Final = {name: [sys.executable, "-c", f"import {name}"] for name in ("typer", "pandas")}
+BASELINE_COMMANDS: Final = {name: [sys.executable, "-c", f"import {name}"] for name in ("typer", "pandas")}
 COMMANDS: Final = {
     "why": ([*COMITY, "why", "first"], "typer"),
     "waiting": ([*COMITY, "waiting"], "typer"),
@@ -44,7 +44,7 @@ with comity.step(outputs=[sys.argv[1]]) as step:
 """
 
 
-def cpu_of(command: list[str], place: str) -> float:
+def measure_command_cpu(command: list[str], place: str) -> float:
     environment = os.environ | {"COMITY_HOME": f"{place}/node", "OPENBLAS_NUM_THREADS": "1"}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(command, cwd=place, env=environment, check=True, capture_output=True)
@@ -52,26 +52,29 @@ def cpu_of(command: list[str], place: str) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def measured(rounds: int) -> dict[str, list[float]]:
+def measure_commands(rounds: int) -> dict[str, list[float]]:
     """The ratios of each command, and the seconds of each floor."""
-    taken = defaultdict[str, list[float]](list)
-    with tempfile.TemporaryDirectory(prefix="comity-bench-", dir="/tmp") as place:
-        Path(place, "step.py").write_text(STEP, encoding="utf-8")
-        cpu_of([*COMITY, "init", "clinic.example", "--closed"], place)
-        cpu_of([*COMITY, "node", "start", "--detach"], place)
+    samples = defaultdict[str, list[float]](list)
+    with tempfile.TemporaryDirectory(prefix="comity-bench-", dir="/tmp") as folder:
+        Path(folder, "step.py").write_text(STEP, encoding="utf-8")
+        measure_command_cpu([*COMITY, "init", "clinic.example", "--closed"], folder)
+        measure_command_cpu([*COMITY, "node", "start", "--detach"], folder)
         try:
-            cpu_of([sys.executable, "step.py", "first"], place)
-            cpu_of([*COMITY, "lineage", "export", "first", "--out", "first.bundle"], place)
+            measure_command_cpu([sys.executable, "step.py", "first"], folder)
+            measure_command_cpu([*COMITY, "lineage", "export", "first", "--out", "first.bundle"], folder)
             for turn in range(rounds + 1):
                 print(f"round {turn} of {rounds}", file=sys.stderr)
-                for name, (command, floor) in COMMANDS.items():
-                    own, plain = cpu_of(command, place), cpu_of(FLOORS[floor], place)
+                for name, (command, baseline) in COMMANDS.items():
+                    command_cpu, baseline_cpu = (
+                        measure_command_cpu(command, folder),
+                        measure_command_cpu(BASELINE_COMMANDS[baseline], folder),
+                    )
                     if turn:
-                        taken[name].append(own / plain)
-                        taken[floor].append(plain)
+                        samples[name].append(command_cpu / baseline_cpu)
+                        samples[baseline].append(baseline_cpu)
         finally:
-            cpu_of([*COMITY, "node", "stop"], place)
-    return taken
+            measure_command_cpu([*COMITY, "node", "stop"], folder)
+    return samples
 
 
 def main() -> None:
@@ -81,17 +84,23 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each command (default: 9)")
     options, load = parser.parse_args(), os.getloadavg()[0]
-    taken = measured(options.rounds)
-    medians = {name: statistics.median(values) for name, values in taken.items()}
-    figures = [
-        figure(name, medians[name] * medians[floor], "s", medians[floor])
-        for name, (_, floor) in COMMANDS.items()
+    samples = measure_commands(options.rounds)
+    medians = {name: statistics.median(values) for name, values in samples.items()}
+    metrics = [
+        build_metric(name, medians[name] * medians[baseline], "s", medians[baseline])
+        for name, (_, baseline) in COMMANDS.items()
     ]
     if not options.json:
-        print(lines(figures), "ratios as least, median, most:", sep="\n")
-        print(*(f"{name:>20}  {spread(taken[name])}" for name in COMMANDS), sep="\n")
+        print(format_metrics(metrics), "ratios as least, median, most:", sep="\n")
+        print(*(f"{name:>20}  {compute_spread(samples[name])}" for name in COMMANDS), sep="\n")
     print(
-        json.dumps({"bench": "startup", "machine": machine(load, options.rounds, taken), "figures": figures})
+        json.dumps(
+            {
+                "bench": "startup",
+                "machine": describe_machine(load, options.rounds, samples),
+                "figures": metrics,
+            }
+        )
     )
 
 

@@ -10,7 +10,7 @@ import time
 
 import pyarrow as pa
 
-from benches.figures import figure, lines, machine
+from benches.figures import build_metric, describe_machine, format_metrics
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.steps.enforcement.restriction import restrict_table
@@ -25,27 +25,29 @@ def main() -> None:
     load = os.getloadavg()[0]
     texts = [b"patient-%d" % number for number in range(options.texts)]
     table = pa.table({"id": pa.array(texts).cast(pa.string())})
-    terms, values = [CodedReason("pseudonym", {"columns": "id"})], PermitValues({"own": os.urandom(32)})
+    obligations, values = [CodedReason("pseudonym", {"columns": "id"})], PermitValues({"own": os.urandom(32)})
     permitted = PermittedOutput(
-        "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
+        "t", "", "restrict", ["id"], all_columns=True, obligations=obligations, values=values
     )
-    works = {
+    workloads = {
         "pseudonym": lambda: restrict_table(table, permitted),
         "sha256": lambda: [hashlib.sha256(text).digest() for text in texts],
     }
-    taken: dict[str, list[float]] = {name: [] for name in works}
+    samples: dict[str, list[float]] = {name: [] for name in workloads}
     for _ in range(options.rounds):
-        for name, work in works.items():
+        for name, work in workloads.items():
             began = time.perf_counter()
             work()
-            taken[name].append(1e6 * (time.perf_counter() - began) / options.texts)
-    described = machine(load, options.rounds, taken)
-    figures = [
-        figure("pseudonym", described["spread"]["pseudonym"][1], "us", described["spread"]["sha256"][1])
+            samples[name].append(1e6 * (time.perf_counter() - began) / options.texts)
+    machine_info = describe_machine(load, options.rounds, samples)
+    metrics = [
+        build_metric(
+            "pseudonym", machine_info["spread"]["pseudonym"][1], "us", machine_info["spread"]["sha256"][1]
+        )
     ]
     if not options.json:
-        print(lines(figures))
-    print(json.dumps({"bench": "values", "machine": described, "figures": figures}))
+        print(format_metrics(metrics))
+    print(json.dumps({"bench": "values", "machine": machine_info, "figures": metrics}))
 
 
 if __name__ == "__main__":

@@ -36,90 +36,90 @@ from demo_main import (
     phases_wrong,
 )
 from demo_main.accounts import choose_accounts
-from demo_main.commands import Commands, program
-from demo_main.doors import open_doors
-from demo_main.founding import found_coalition
+from demo_main.commands import CommandRunner, get_program_path
+from demo_main.doors import expose_paths_to_other_users
+from demo_main.founding import set_up_coalition
 from demo_main.lineage import read_lineage
-from demo_main.officer import OfficersBrowser, browser_program
-from demo_main.organizations import ACCOUNTS, Cast
-from demo_main.preparing import load_patients, prepare
+from demo_main.officer import OfficersBrowser, find_browser
+from demo_main.organizations import ACCOUNTS, Participants
+from demo_main.preparing import load_patients, prepare_folders_and_bytecode
 from demo_main.processes import Supervisor
-from demo_main.serving import serve
-from demo_main.stage import Stage
-from demo_main.story import Story
+from demo_main.serving import serve_until_interrupted
+from demo_main.stage import DemoState
+from demo_main.story import DemoReporter
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PLACE_BYTES_MAX: Final = 64
+FOLDER_PATH_BYTES_MAX: Final = 64
 """Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
 INTERRUPTED_STATUS: Final = 130
-PHASES_AFTER: Final = (
-    phases_launch.ask,
-    phases_wrong.discard,
-    phases_dbt.transform,
-    phases_warehouse.query,
-    phases_work.pool,
-    phases_reviews.review,
-    phases_reviews.approve,
-    phases_work.estimate,
-    phases_work.delegate,
-    phases_agent.query,
-    phases_preview.preview,
-    phases_faults.export,
-    phases_studies.second_coalition,
-    phases_attested.attest,
-    phases_values.link,
-    phases_withdrawal.withdraw,
-    phases_faults.tamper,
-    phases_faults.replay,
-    phases_absence.lose_board,
-    phases_absence.revoke,
-    phases_absence.bring_board_back,
-    phases_absence.lose_north,
-    phases_absence.lose_two,
-    phases_absence.bring_both_back,
-    phases_wrong.find_wrong,
-    phases_sealed.seal,
-    phases_governing.introduce_ballots,
+PHASES_AFTER_RELEASE: Final = (
+    phases_launch.launch_unauthorized_runs,
+    phases_wrong.check_unpermitted_write_discarded,
+    phases_dbt.run_dbt_project,
+    phases_warehouse.run_warehouse_job,
+    phases_work.pool_after_approval,
+    phases_reviews.review_code_change,
+    phases_reviews.approve_and_copy_result,
+    phases_work.estimate_survival,
+    phases_work.check_agent_delegation,
+    phases_agent.run_agent_session,
+    phases_preview.run_in_preview,
+    phases_faults.export_and_verify_bundle,
+    phases_studies.transfer_to_second_coalition,
+    phases_attested.demonstrate_attestation,
+    phases_values.link_pseudonymized_patients,
+    phases_withdrawal.propagate_withdrawal,
+    phases_faults.tamper_with_partner_file,
+    phases_faults.replay_old_partner_file,
+    phases_absence.decide_with_board_offline,
+    phases_absence.revoke_agent_credential,
+    phases_absence.restart_board,
+    phases_absence.defer_with_owner_offline,
+    phases_absence.run_without_quorum,
+    phases_absence.restart_offline_nodes,
+    phases_wrong.invalidate_and_roll_back,
+    phases_sealed.seal_and_share_table,
+    phases_governing.enable_ballots,
     phases_governing.change_policy,
-    phases_governing.dismiss,
-    phases_sealed.lock_out,
-    phases_audit.audit,
-    phases_audit.hide,
+    phases_governing.dismiss_board,
+    phases_sealed.check_dismissed_board_gets_no_key,
+    phases_audit.run_audit,
+    phases_audit.detect_deleted_decision,
 )
 
 
 def main() -> int:
     """Run the demo and return its exit status: 0 only if every claim was observed."""
-    arguments = read_arguments()
+    arguments = parse_arguments()
     install_interrupt_handlers()
     out = sys.stderr if arguments.json else sys.stdout
-    story = Story(out)
+    story = DemoReporter(out)
     supervisor = Supervisor()
-    place = _place(arguments.keep)
+    folder = _create_demo_folder(arguments.keep)
     outcome: dict[str, Any] = {}
     problem = ""
     try:
-        outcome = play(place, story, supervisor, hold=arguments.serve, look=not arguments.no_browser)
+        outcome = run_phases(folder, story, supervisor, hold=arguments.serve, look=not arguments.no_browser)
     except KeyboardInterrupt:
         problem = "interrupted"
     except (ComityError, OSError) as exc:
         problem = f"{type(exc).__name__}: {exc}"
     finally:
         ignore_interrupts()
-        supervisor.end_all()
-        results = _clean_up(place, keep=arguments.keep is not None, finished=not problem)
+        supervisor.stop_all()
+        results = _clean_up(folder, keep=arguments.keep is not None, finished=not problem)
     if problem:
         print(f"\nThe demo failed: {problem}", file=out, flush=True)
-    _conclude(story, results, out, arguments.keep, problem)
-    summary = summarize(story, outcome, results, problem)
+    _print_conclusion(story, results, out, arguments.keep, problem)
+    summary = build_json_summary(story, outcome, results, problem)
     if arguments.json:
         print(json.dumps(summary), flush=True)
     if problem == "interrupted":
         return INTERRUPTED_STATUS
-    return 0 if story.complete and not problem else 1
+    return 0 if story.is_complete and not problem else 1
 
 
-def read_arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     """The options of the command line."""
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
@@ -161,65 +161,67 @@ def read_arguments() -> argparse.Namespace:
         arguments.keep = keep = keep.absolute()
         if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
             parser.error(f"{keep} already exists and is not an empty directory.")
-        if len(str(keep).encode()) > PLACE_BYTES_MAX:
+        if len(str(keep).encode()) > FOLDER_PATH_BYTES_MAX:
             parser.error(
-                f"The --keep path must be at most {PLACE_BYTES_MAX} bytes long, because node sockets are"
+                f"The --keep path must be at most {FOLDER_PATH_BYTES_MAX} bytes long, because node sockets are"
                 " created under it."
             )
     return arguments
 
 
-def _place(keep: Path | None) -> Path:
+def _create_demo_folder(keep: Path | None) -> Path:
     """The demo's folder. Other users pass through it to their own homes, but only its owner can list it."""
-    place = keep if keep is not None else Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
-    place.mkdir(parents=True, exist_ok=True)
-    place.chmod(0o711)
-    return place
+    folder = keep if keep is not None else Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
+    folder.mkdir(parents=True, exist_ok=True)
+    folder.chmod(0o711)
+    return folder
 
 
-def play(place: Path, story: Story, supervisor: Supervisor, *, hold: bool, look: bool) -> dict[str, Any]:
+def run_phases(
+    place: Path, story: DemoReporter, supervisor: Supervisor, *, hold: bool, look: bool
+) -> dict[str, Any]:
     """Run all phases. Returns the part of the summary that is not about claims.
 
     Args:
         hold: leave everything running at the end, until Ctrl-C.
         look: let the officer use a browser, if there is one.
     """
-    seen = open_doors((Path(sys.base_prefix), Path(sys.prefix), ROOT, place))
+    mount_message = expose_paths_to_other_users((Path(sys.base_prefix), Path(sys.prefix), ROOT, place))
     accounts = choose_accounts(ACCOUNTS, place)
-    cast = Cast.at(place, accounts.by_name)
+    cast = Participants.from_folder(place, accounts.by_name)
     results = place / "results"
     results.mkdir(mode=0o755)
-    with story.phase("prepare", "Preparing directories and precompiling Python modules"):
-        story.say(accounts.sentence + (f" {seen}" if seen else ""))
-        prepare(cast, supervisor)
+    with story.track_phase("prepare", "Preparing directories and precompiling Python modules"):
+        story.print_message(accounts.sentence + (f" {mount_message}" if mount_message else ""))
+        prepare_folders_and_bytecode(cast, supervisor)
         patients = load_patients(cast)
-    stage = Stage(cast, story, supervisor, Commands(supervisor), {}, {}, patients, results)
+    stage = DemoState(cast, story, supervisor, CommandRunner(supervisor), {}, {}, patients, results)
     try:
-        browser = browser_program() if look else ""
+        browser = find_browser() if look else ""
         stage.browser = OfficersBrowser(browser) if browser else None
-        found_coalition(stage)
-        phases_work.release(stage)
-        for phase in PHASES_AFTER:
+        set_up_coalition(stage)
+        phases_work.release_patient_data(stage)
+        for phase in PHASES_AFTER_RELEASE:
             phase(stage)
         stage.drawn.result()
-        stage.look_at_decisions()
-        outcome = _counts(stage) | {
+        stage.collect_decisions()
+        outcome = _collect_counts(stage) | {
             "import_dagster_cpu_s": round(stage.import_dagster_cpu_s, 2),
             "accounts": accounts.sentence,
         }
         if hold:
-            serve(stage, own_view=bool(seen))
+            serve_until_interrupted(stage, own_view=bool(mount_message))
         return outcome
     finally:
-        supervisor.end_all()
+        supervisor.stop_all()
         for service in stage.services.values():
             # Its socket may be left.
-            service.end()
+            service.stop()
         if stage.browser is not None:
             stage.browser.close()
 
 
-def _counts(stage: Stage) -> dict[str, Any]:
+def _collect_counts(stage: DemoState) -> dict[str, Any]:
     outcomes = Counter(row["outcome"] for row in stage.decisions.values())
     return {
         "organizations": len(stage.cast.organizations),
@@ -244,9 +246,9 @@ def _clean_up(place: Path, *, keep: bool, finished: bool) -> Path:
     return results
 
 
-def _conclude(story: Story, results: Path, out: Any, keep: Path | None, problem: str) -> None:
+def _print_conclusion(story: DemoReporter, results: Path, out: Any, keep: Path | None, problem: str) -> None:
     """The end, for people."""
-    missing = story.missing()
+    missing = story.list_failed_checks()
     print(f"\n{story.seconds:7.1f} s  ", end="", file=out)
     if missing:
         print(f"Checks that did not pass: {', '.join(name.replace('_', ' ') for name in missing)}", file=out)
@@ -262,22 +264,24 @@ def _conclude(story: Story, results: Path, out: Any, keep: Path | None, problem:
                 file=out,
             )
     if not missing and not problem:
-        say_what_next(results, keep, out)
+        print_next_steps(results, keep, out)
     out.flush()
 
 
-def say_what_next(results: Path, keep: Path | None, out: Any) -> None:
+def print_next_steps(results: Path, keep: Path | None, out: Any) -> None:
     """Say what people can do next. `keep` is the folder in which everything was kept, if it was."""
-    verify = f"{program('comity')} verify {results / 'survival.bundle'} --roots {results / 'roots.toml'}"
+    verify = (
+        f"{get_program_path('comity')} verify {results / 'survival.bundle'} --roots {results / 'roots.toml'}"
+    )
     print("\n          Next steps", file=out)
-    kept = (
+    keep_hint = (
         ()
         if keep is not None
         else (("Keep all node directories and stores", f"{ROOT / 'scripts/demo'} --all --keep DIR"),)
     )
-    for what, how in (
+    for description, command in (
         ("Verify the lineage yourself, without a node or network access", verify),
-        *kept,
+        *keep_hint,
         ("Explore the running nodes, and try killing one", f"{ROOT / 'scripts/demo'} --serve"),
         (
             ("Run step code as a separate user that cannot read the node's keys (the demo does not do this)"),
@@ -285,22 +289,24 @@ def say_what_next(results: Path, keep: Path | None, out: Any) -> None:
         ),
         ("Govern your own project", f"{ROOT / 'docs/quickstart.md'}"),
     ):
-        print(f"          {what}:\n              {how}", file=out)
+        print(f"          {description}:\n              {command}", file=out)
 
 
-def summarize(story: Story, outcome: dict[str, Any], results: Path, problem: str) -> dict[str, Any]:
+def build_json_summary(
+    story: DemoReporter, outcome: dict[str, Any], results: Path, problem: str
+) -> dict[str, Any]:
     """The JSON object of `--json`. `proof` has the records and runs that show a claim; `observed` has both together.
 
     `bundle` and `roots` are null if the demo ended before it made them.
     """
-    claims = story.outcomes()
+    claims = story.get_check_results()
     proof = {name: proof.as_json() for name, proof in story.proofs.items()}
     files = {"bundle": results / "survival.bundle", "roots": results / "roots.toml"}
     return {
         **outcome,
         **claims,
         "claims": claims,
-        "observed": {name: {"holds": held, **proof.get(name, {})} for name, held in claims.items()},
+        "observed": {name: {"holds": passed, **proof.get(name, {})} for name, passed in claims.items()},
         **{name: str(path) if path.exists() else None for name, path in files.items()},
         "seconds": round(story.seconds, 1),
         "phases": [

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-BLOCK: Final = 16
+ID_BLOCK_SIZE: Final = 16
 """Ids of one demo: more than it has organizations and people."""
 FIRST_ID: Final = 40_000
-BLOCKS: Final = 1_500
+ID_BLOCK_COUNT: Final = 1_500
 """All below 65,536, which is what a container without privileges has. Demos at the same time have other blocks."""
 _PROBE_TIMEOUT_S: Final = 60.0
 
@@ -29,28 +29,28 @@ class Account:
 
     uid: int | None = None
 
-    def identity(self) -> dict[str, Any]:
+    def get_subprocess_options(self) -> dict[str, Any]:
         """The arguments with which `subprocess` starts a program as this user."""
         if self.uid is None:
             return {}
         return {"user": self.uid, "group": self.uid, "extra_groups": []}
 
-    def give(self, path: Path, mode: int) -> Path:
+    def set_owner_and_mode(self, path: Path, mode: int) -> Path:
         """Make this user the owner of a file or folder."""
         path.chmod(mode)
         if self.uid is not None:
             os.chown(path, self.uid, self.uid)
         return path
 
-    def folder(self, path: Path, mode: int = 0o700) -> Path:
+    def create_folder(self, path: Path, mode: int = 0o700) -> Path:
         """A folder of this user."""
         path.mkdir(parents=True, exist_ok=True)
-        return self.give(path, mode)
+        return self.set_owner_and_mode(path, mode)
 
-    def file(self, path: Path, data: bytes, mode: int = 0o600) -> Path:
+    def write_file(self, path: Path, data: bytes, mode: int = 0o600) -> Path:
         """A file of this user, in a folder that is there."""
         path.write_bytes(data)
-        return self.give(path, mode)
+        return self.set_owner_and_mode(path, mode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,14 +78,14 @@ def choose_accounts(names: Sequence[str], place: Path) -> Accounts:
             "The demo is not running as root, so all organizations run as the current user. Their"
             " directories have mode 0700, which keeps other users out.",
         )
-    first = _free_block()
+    first = _find_free_id_block()
     if first is None:
         return Accounts(
             shared,
             "No user IDs are available, so all organizations run as root. Their directories have mode 0700.",
         )
     accounts = {name: Account(first + index) for index, name in enumerate(names)}
-    problem = _problem(accounts[names[0]], place)
+    problem = _find_access_problem(accounts[names[0]], place)
     if problem is not None:
         return Accounts(
             shared, f"All organizations run as root, because {problem}. Their directories have mode 0700."
@@ -98,26 +98,26 @@ def choose_accounts(names: Sequence[str], place: Path) -> Accounts:
     )
 
 
-def _free_block() -> int | None:
+def _find_free_id_block() -> int | None:
     """The first id of a free block. The search begins at the process id, so that two demos take different blocks."""
-    for attempt in range(BLOCKS):
-        first = FIRST_ID + BLOCK * ((os.getpid() + attempt) % BLOCKS)
-        if not any(_taken(first + index) for index in range(BLOCK)):
+    for attempt in range(ID_BLOCK_COUNT):
+        first = FIRST_ID + ID_BLOCK_SIZE * ((os.getpid() + attempt) % ID_BLOCK_COUNT)
+        if not any(_is_id_in_use(first + index) for index in range(ID_BLOCK_SIZE)):
             return first
     return None
 
 
-def _taken(number: int) -> bool:
-    for look in (pwd.getpwuid, grp.getgrgid):
+def _is_id_in_use(number: int) -> bool:
+    for lookup in (pwd.getpwuid, grp.getgrgid):
         try:
-            look(number)
+            lookup(number)
         except KeyError:
             continue
         return True
     return False
 
 
-def _problem(account: Account, place: Path) -> str | None:
+def _find_access_problem(account: Account, place: Path) -> str | None:
     """Why another user cannot run the demo's programs, or None."""
     try:
         subprocess.run(
@@ -127,7 +127,7 @@ def _problem(account: Account, place: Path) -> str | None:
             check=True,
             capture_output=True,
             timeout=_PROBE_TIMEOUT_S,
-            **account.identity(),
+            **account.get_subprocess_options(),
         )
     except PermissionError as exc:
         return f"switching to another user is not permitted here ({exc.strerror}: {exc.filename or place})"
@@ -139,19 +139,19 @@ def _problem(account: Account, place: Path) -> str | None:
     return None
 
 
-def may_read(account: Account, path: Path) -> bool:
+def can_read(account: Account, path: Path) -> bool:
     """Whether a program of this account can list a folder or read a file. Tried, not computed."""
-    what = "list(path.iterdir()) if path.is_dir() else path.read_bytes()"
-    return _can(account, what, path)
+    statement = "list(path.iterdir()) if path.is_dir() else path.read_bytes()"
+    return _try_as_user(account, statement, path)
 
 
-def may_write(account: Account, folder: Path) -> bool:
+def can_write(account: Account, folder: Path) -> bool:
     """Whether a program of this account can make a file in a folder. Tried, not computed."""
-    return _can(account, "new = path / 'intrusion'; new.touch(exist_ok=False); new.unlink()", folder)
+    return _try_as_user(account, "new = path / 'intrusion'; new.touch(exist_ok=False); new.unlink()", folder)
 
 
-def _can(account: Account, what: str, path: Path) -> bool:
-    done = subprocess.run(
+def _try_as_user(account: Account, what: str, path: Path) -> bool:
+    result = subprocess.run(
         [
             sys.executable,
             "-I",
@@ -165,6 +165,6 @@ def _can(account: Account, what: str, path: Path) -> bool:
         check=False,
         capture_output=True,
         timeout=_PROBE_TIMEOUT_S,
-        **account.identity(),
+        **account.get_subprocess_options(),
     )
-    return done.returncode == 0
+    return result.returncode == 0

@@ -9,46 +9,53 @@ from typing import Any, Final
 
 from demo_main.accounts import Account
 from demo_main.organizations import STUDY
-from demo_main.processes import DemoError, Finished, Supervisor
+from demo_main.processes import DemoError, ProcessResult, Supervisor
 
-COMMAND_S: Final = 120.0
+COMMAND_TIMEOUT_S: Final = 120.0
 """One command, with every other program of the demo running beside it."""
 
 
-def program(name: str) -> str:
+def get_program_path(name: str) -> str:
     """The path of a program of this environment."""
     return str(Path(sys.executable).with_name(name))
 
 
-class Commands:
+class CommandRunner:
     """Gives commands and reads their answers. May be used from several threads."""
 
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
 
-    def comity(self, account: Account, cwd: Path, *arguments: str | Path) -> Any:
+    def run_comity(self, account: Account, cwd: Path, *arguments: str | Path) -> Any:
         """Give a command with `--json` and return its answer.
 
         Raises:
             DemoError: it ends with another status than 0, or does not answer with JSON.
         """
-        done = self.run(account, cwd, "comity", *arguments, "--json")
-        shown = " ".join(["comity", *map(str, arguments)])
-        if done.status != 0:
+        result = self.run(account, cwd, "comity", *arguments, "--json")
+        command_line = " ".join(["comity", *map(str, arguments)])
+        if result.status != 0:
             raise DemoError(
-                f"{shown}\nThe command exited with status {done.status}:\n{done.errors or done.output}"
+                f"{command_line}\nThe command exited with status {result.status}:\n{result.errors or result.output}"
             )
         try:
-            return json.loads(done.output)
+            return json.loads(result.output)
         except ValueError as exc:
-            raise DemoError(f"{shown}\nThe command did not print valid JSON:\n{done.output}") from exc
+            raise DemoError(
+                f"{command_line}\nThe command did not print valid JSON:\n{result.output}"
+            ) from exc
 
     def run(
-        self, account: Account, cwd: Path, name: str, *arguments: str | Path, timeout_s: float = COMMAND_S
-    ) -> Finished:
+        self,
+        account: Account,
+        cwd: Path,
+        name: str,
+        *arguments: str | Path,
+        timeout_s: float = COMMAND_TIMEOUT_S,
+    ) -> ProcessResult:
         """Run a program of this environment to its end."""
         return self._supervisor.run(
-            [name if name == "comity" else program(name), *map(str, arguments)],
+            [name if name == "comity" else get_program_path(name), *map(str, arguments)],
             account,
             {
                 "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",

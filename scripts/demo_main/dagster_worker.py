@@ -22,14 +22,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-_BEGAN: Final = time.process_time()
+_CPU_BEFORE_IMPORT: Final = time.process_time()
 
 import dagster as dg  # noqa: E402 - what importing it costs is measured
 
-IMPORT_CPU_S: Final = time.process_time() - _BEGAN
+IMPORT_CPU_S: Final = time.process_time() - _CPU_BEFORE_IMPORT
 
 STATUS_FAILED: Final = 1
-LOOK_EVERY_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 """How often a run is looked at that somebody waits for."""
 
 
@@ -38,37 +38,37 @@ def main() -> None:
     project = Path(sys.argv[1])
     for module in sys.argv[2:]:
         importlib.import_module(module)
-    answers = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding="utf-8")
+    responses = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding="utf-8")
     # What runs print belongs into the log.
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     # The instance's tables are made once, before anybody waits for a run.
-    in_child(make_instance)
-    print(json.dumps({"ready": True, "import_dagster_cpu_s": IMPORT_CPU_S}), file=answers, flush=True)
+    in_child(create_instance_storage)
+    print(json.dumps({"ready": True, "import_dagster_cpu_s": IMPORT_CPU_S}), file=responses, flush=True)
     for line in sys.stdin:
         request: dict[str, Any] = json.loads(line)
-        print(json.dumps(in_child(partial(answer, project, request))), file=answers, flush=True)
+        print(json.dumps(in_child(partial(handle_request, project, request))), file=responses, flush=True)
 
 
 def in_child(function: Callable[[], Any]) -> Any:
     """Call a function in a child process, and return its result. If it fails, return an `error`; the log says why."""
-    receiving, sending = os.pipe()
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if child == 0:
-        os.close(receiving)
-        answered = False
+        os.close(read_fd)
+        result_sent = False
         try:
             result = json.dumps(function())
-            with os.fdopen(sending, "w", encoding="utf-8") as pipe:
+            with os.fdopen(write_fd, "w", encoding="utf-8") as pipe:
                 pipe.write(result)
-            answered = True
+            result_sent = True
         finally:
-            if not answered:
+            if not result_sent:
                 traceback.print_exc()
             sys.stderr.flush()
             # Not exit(): what the parent has registered for its own end is not the child's.
-            os._exit(0 if answered else STATUS_FAILED)
-    os.close(sending)
-    with os.fdopen(receiving, encoding="utf-8") as pipe:
+            os._exit(0 if result_sent else STATUS_FAILED)
+    os.close(write_fd)
+    with os.fdopen(read_fd, encoding="utf-8") as pipe:
         if sys.stdin in select.select([pipe, sys.stdin], [], [])[0]:
             # The demo sends no request before it has the answer: it has ended.
             os.killpg(0, signal.SIGKILL)
@@ -77,15 +77,15 @@ def in_child(function: Callable[[], Any]) -> Any:
     return json.loads(text) if text else {"error": "The run's process exited without returning a result."}
 
 
-def answer(project: Path, request: Mapping[str, Any]) -> Any:
+def handle_request(project: Path, request: Mapping[str, Any]) -> Any:
     """Answer one request."""
     os.environ.update(request.get("env", {}))
     match request["do"]:
         case "run":
-            return make_run(project, request["job"], request.get("run"))
+            return execute_job(project, request["job"], request.get("run"))
         case "read":
             with dg.DagsterInstance.get() as instance:
-                return read_run(instance, newest_run(instance, request["job"]))
+                return read_run(instance, find_latest_run_id(instance, request["job"]))
         case "wait":
             with dg.DagsterInstance.get() as instance:
                 run = wait_for_run(instance, request["job"], request["statuses"], request["hold"])
@@ -94,13 +94,13 @@ def answer(project: Path, request: Mapping[str, Any]) -> Any:
             raise ValueError(f"unsupported request: {unknown}")
 
 
-def make_instance() -> list[str]:
+def create_instance_storage() -> list[str]:
     """Create the instance's storage."""
     with dg.DagsterInstance.get() as instance:
         return [run.run_id for run in instance.get_runs(limit=1)]
 
 
-def make_run(project: Path, job: str, run: str | None) -> dict[str, Any]:
+def execute_job(project: Path, job: str, run: str | None) -> dict[str, Any]:
     """Run a job of the project, and read its event log."""
     definitions = load_definitions(project)
     with dg.DagsterInstance.get() as instance:
@@ -123,7 +123,7 @@ def load_definitions(project: Path) -> dg.Definitions:
     return definitions
 
 
-def newest_run(instance: dg.DagsterInstance, job: str) -> str:
+def find_latest_run_id(instance: dg.DagsterInstance, job: str) -> str:
     """The newest run of a job."""
     runs = instance.get_runs(dg.RunsFilter(job_name=job), limit=1)
     if not runs:
@@ -137,7 +137,7 @@ def wait_for_run(instance: dg.DagsterInstance, job: str, statuses: Sequence[str]
         for run in instance.get_runs(dg.RunsFilter(job_name=job), limit=1):
             if run.status.value in statuses and (not hold or run.tags.get("comity/hold") == hold):
                 return run.run_id
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
@@ -153,13 +153,15 @@ def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
         events.setdefault(event.event_type_value, entry.timestamp)
         if event.event_type is dg.DagsterEventType.ASSET_MATERIALIZATION:
             materialization = event.step_materialization_data.materialization
-            materialized["/".join(materialization.asset_key.path)] = metadata_values(materialization.metadata)
+            materialized["/".join(materialization.asset_key.path)] = to_plain_metadata(
+                materialization.metadata
+            )
         elif event.event_type is dg.DagsterEventType.STEP_FAILURE:
             data = event.step_failure_data
             failure = data.user_failure_data
             failed[event.step_key or ""] = {
                 "description": (failure.description if failure is not None else None) or str(data.error),
-                "metadata": metadata_values(failure.metadata) if failure is not None else {},
+                "metadata": to_plain_metadata(failure.metadata) if failure is not None else {},
                 "error": data.error.cls_name if data.error is not None else None,
             }
     return {
@@ -173,7 +175,7 @@ def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
     }
 
 
-def metadata_values(metadata: Mapping[str, Any]) -> dict[str, Any]:
+def to_plain_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Metadata as plain values. Values that are not JSON become text."""
     values = {key: getattr(entry, "value", entry) for key, entry in metadata.items()}
     return {key: json.loads(json.dumps(value, default=str)) for key, value in values.items()}

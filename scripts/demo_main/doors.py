@@ -18,39 +18,41 @@ CLONE_NEWNS: Final = 0x00020000
 MS_BIND: Final = 0x1000
 MS_REC: Final = 0x4000
 MS_PRIVATE: Final = 0x40000
-_PASSED_THROUGH: Final = b"mode=0711"
-_OTHERS_ENTER: Final = 0o001
+_TRAVERSE_ONLY_OPTIONS: Final = b"mode=0711"
+_OTHERS_EXECUTE_BIT: Final = 0o001
 
 
-def closed_folders(needed: Iterable[Path]) -> dict[Path, list[Path]]:
+def find_inaccessible_ancestors(needed: Iterable[Path]) -> dict[Path, list[Path]]:
     """The topmost folders that other users may not enter, each with what is needed below it."""
-    closed: dict[Path, list[Path]] = {}
+    inaccessible: dict[Path, list[Path]] = {}
     for path in needed:
-        whole = path.resolve()
-        for parent in reversed(whole.parents):
-            if not parent.stat().st_mode & _OTHERS_ENTER:
-                closed.setdefault(parent, []).append(whole)
+        resolved = path.resolve()
+        for parent in reversed(resolved.parents):
+            if not parent.stat().st_mode & _OTHERS_EXECUTE_BIT:
+                inaccessible.setdefault(parent, []).append(resolved)
                 break
-    return closed
+    return inaccessible
 
 
-def open_doors(needed: Iterable[Path]) -> str:
+def expose_paths_to_other_users(needed: Iterable[Path]) -> str:
     """Make these folders reachable for other users, for this process and those that it starts.
 
     Call this before there are other threads, because each thread has its own view. Returns a sentence about what was
     done. It is empty if nothing was needed or possible.
     """
-    closed = closed_folders(needed)
-    if not closed or sys.platform != "linux" or os.geteuid() != 0:
+    inaccessible = find_inaccessible_ancestors(needed)
+    if not inaccessible or sys.platform != "linux" or os.geteuid() != 0:
         return ""
     libc = ctypes.CDLL(None, use_errno=True)
-    here = Path.cwd()
+    original_cwd = Path.cwd()
     if libc.unshare(CLONE_NEWNS) != 0:
         return ""
     _mount(libc, b"none", Path("/"), None, MS_REC | MS_PRIVATE, None)
-    for folder, below in closed.items():
-        handles = {path: os.open(path, os.O_PATH | os.O_DIRECTORY) for path in _topmost(below)}
-        _mount(libc, b"tmpfs", folder, b"tmpfs", 0, _PASSED_THROUGH)
+    for folder, descendants in inaccessible.items():
+        handles = {
+            path: os.open(path, os.O_PATH | os.O_DIRECTORY) for path in _drop_nested_paths(descendants)
+        }
+        _mount(libc, b"tmpfs", folder, b"tmpfs", 0, _TRAVERSE_ONLY_OPTIONS)
         for path, handle in handles.items():
             path.mkdir(parents=True)
             for parent in path.parents:
@@ -59,21 +61,19 @@ def open_doors(needed: Iterable[Path]) -> str:
                 parent.chmod(0o711)
             _mount(libc, f"/proc/self/fd/{handle}".encode(), path, None, MS_BIND, None)
             os.close(handle)
-    os.chdir(here)
-    return (
-        f"Within {', '.join(map(str, closed))}, the demo's users can access only Python and this repository."
-    )
+    os.chdir(original_cwd)
+    return f"Within {', '.join(map(str, inaccessible))}, the demo's users can access only Python and this repository."
 
 
-def _topmost(paths: Iterable[Path]) -> list[Path]:
+def _drop_nested_paths(paths: Iterable[Path]) -> list[Path]:
     """The paths that are not below another of these paths."""
-    listed = sorted(set(paths))
-    return [path for path in listed if not any(other in path.parents for other in listed)]
+    unique_paths = sorted(set(paths))
+    return [path for path in unique_paths if not any(other in path.parents for other in unique_paths)]
 
 
 def _mount(
     libc: ctypes.CDLL, source: bytes, target: Path, kind: bytes | None, flags: int, data: bytes | None
 ) -> None:
     if libc.mount(source, os.fsencode(target), kind, ctypes.c_ulong(flags), data) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"mount: {os.strerror(number)}", str(target))
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, f"mount: {os.strerror(error_number)}", str(target))

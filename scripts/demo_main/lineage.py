@@ -18,7 +18,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class LineageVersion:
     """One actuation of a lineage."""
 
     id: str
@@ -55,7 +55,7 @@ class Lineage:
     records: int
     epochs: int
     kinds: dict[str, int]
-    made: tuple[Made, ...]
+    made: tuple[LineageVersion, ...]
 
 
 def read_lineage(bundle: Path) -> Lineage:
@@ -63,19 +63,19 @@ def read_lineage(bundle: Path) -> Lineage:
     decoded = decode_bundle(bundle.read_bytes())
     records = {record.id: record for record in (*decoded.epochs, *decoded.records)}
     bodies: dict[bytes, Any] = {record_id: decode_body(record) for record_id, record in records.items()}
-    versions: dict[bytes, Made] = {}
+    versions: dict[bytes, LineageVersion] = {}
     for record_id, body in bodies.items():
         if not isinstance(body, MaterializationRecord):
             continue
         permit, intent = bodies[body.permit], bodies[body.intent]
         assert isinstance(permit, Permit)
         assert isinstance(intent, Intent)
-        ask = bodies[permit.ask]
-        assert isinstance(ask, VoteRequest)
+        vote_request = bodies[permit.ask]
+        assert isinstance(vote_request, VoteRequest)
         claim = next(c for c in permit.claims if intent.classes[c.index].asset == body.asset)
-        relied = {i: records[i].header for i in ask.relied if i in records}
+        dependencies = {i: records[i].header for i in vote_request.relied if i in records}
         state = records[record_id].header.governance
-        versions[record_id] = Made(
+        versions[record_id] = LineageVersion(
             id=record_id.hex(),
             asset=body.asset,
             rows=body.content.rows,
@@ -87,17 +87,19 @@ def read_lineage(bundle: Path) -> Lineage:
             permit=body.permit.hex(),
             requester=intent.requester,
             voters=tuple(sorted(records[vote].header.member for vote in permit.votes)),
-            obligations=tuple(_spelled(obligation) for obligation in claim.obligations),
-            approvals=_members(relied, "observation", "approved", body.intent),
-            transitions=tuple(sorted(h.member for h in relied.values() if h.kind == "transition")),
+            obligations=tuple(_format_obligation(obligation) for obligation in claim.obligations),
+            approvals=_list_signing_members(dependencies, "observation", "approved", body.intent),
+            transitions=tuple(sorted(h.member for h in dependencies.values() if h.kind == "transition")),
         )
     kinds = Counter(record.header.kind for record in decoded.records)
     return Lineage(
-        len(decoded.records), len(decoded.epochs), dict(sorted(kinds.items())), _in_order(versions)
+        len(decoded.records), len(decoded.epochs), dict(sorted(kinds.items())), _sort_topologically(versions)
     )
 
 
-def _members(relied: dict[bytes, Any], kind: str, outcome: str, subject: bytes) -> tuple[str, ...]:
+def _list_signing_members(
+    relied: dict[bytes, Any], kind: str, outcome: str, subject: bytes
+) -> tuple[str, ...]:
     return tuple(
         sorted(
             h.member
@@ -107,24 +109,24 @@ def _members(relied: dict[bytes, Any], kind: str, outcome: str, subject: bytes) 
     )
 
 
-def _spelled(term: Any) -> str:
+def _format_obligation(term: Any) -> str:
     """An obligation in words. If there are no words for it, its code and parameters are used."""
-    inside = ", ".join(f"{name}={value}" for name, value in sorted(term.parameters.items()))
+    parameters = ", ".join(f"{name}={value}" for name, value in sorted(term.parameters.items()))
     return format_obligation(term.code, term.parameters) or (
-        f"{term.code}({inside})" if inside else term.code
+        f"{term.code}({parameters})" if parameters else term.code
     )
 
 
-def _in_order(versions: dict[bytes, Made]) -> tuple[Made, ...]:
+def _sort_topologically(versions: dict[bytes, LineageVersion]) -> tuple[LineageVersion, ...]:
     """Inputs come before the versions that were made from them. Otherwise the order is that of the assets' names."""
-    left = sorted(versions.values(), key=lambda version: version.asset)
-    done: list[Made] = []
-    known: set[str] = set()
-    while left:
-        ready = [version for version in left if all(i in known for i in version.inputs)]
-        done += ready
-        known.update(version.id for version in ready)
-        left = [version for version in left if version.id not in known]
+    remaining = sorted(versions.values(), key=lambda version: version.asset)
+    ordered: list[LineageVersion] = []
+    ordered_ids: set[str] = set()
+    while remaining:
+        ready = [version for version in remaining if all(i in ordered_ids for i in version.inputs)]
+        ordered += ready
+        ordered_ids.update(version.id for version in ready)
+        remaining = [version for version in remaining if version.id not in ordered_ids]
         if not ready:
             raise ValueError("the lineage contains a cycle")
-    return tuple(done)
+    return tuple(ordered)

@@ -7,35 +7,35 @@ from typing import Any, Final
 
 from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 
-ANSWER_S: Final = 300.0
+RESPONSE_TIMEOUT_S: Final = 300.0
 """Time for one answer. The first extract of a large table takes longest."""
 
 
-class Session:
+class McpSession:
     """A session with a running `comity mcp`."""
 
     def __init__(self, server: ChildProcess) -> None:
         self._server, self._asked = server, 0
         client = {"name": "comity-scripts", "version": "1"}
-        self._ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
-        self._result()
+        self._send_request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
+        self._read_result()
         server.write_line(json.dumps({"jsonrpc": "2.0", "method": "notifications/initialized"}))
 
-    def _ask(self, method: str, **params: Any) -> None:
+    def _send_request(self, method: str, **params: Any) -> None:
         self._asked += 1
         self._server.write_line(
             json.dumps({"jsonrpc": "2.0", "id": self._asked, "method": method, "params": params})
         )
 
-    def _result(self) -> Any:
-        while (reply := json.loads(self._server.read_line(ANSWER_S))).get("id") != self._asked:
+    def _read_result(self) -> Any:
+        while (reply := json.loads(self._server.read_line(RESPONSE_TIMEOUT_S))).get("id") != self._asked:
             pass
         if "error" in reply:
             raise ChildProcessFailedError(f"{self._server.name} returned an error: {reply['error']}")
         return reply["result"]
 
-    def call(self, tool: str, **arguments: Any) -> dict[str, Any]:
+    def call_tool(self, tool: str, **arguments: Any) -> dict[str, Any]:
         """Call a tool, and return its answer."""
-        self._ask("tools/call", name=tool, arguments=arguments)
-        answer: dict[str, Any] = self._result()["structuredContent"]
-        return answer
+        self._send_request("tools/call", name=tool, arguments=arguments)
+        result: dict[str, Any] = self._read_result()["structuredContent"]
+        return result

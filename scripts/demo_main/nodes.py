@@ -14,13 +14,13 @@ from comity.node.dev.processes import ChildProcess, wait_until_node_ready
 from demo_main.organizations import STUDY, Organization
 from demo_main.processes import DemoError, Supervisor
 
-MEET_S: Final = 60.0
+CONNECT_TIMEOUT_S: Final = 60.0
 """Until running nodes are connected. They dial again after a few seconds."""
-LOOK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Time between two looks at a condition that nothing announces."""
 
 
-def program_environment(organization: Organization) -> dict[str, str]:
+def build_command_environment(organization: Organization) -> dict[str, str]:
     """The environment of an organization's commands."""
     return {
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
@@ -30,7 +30,7 @@ def program_environment(organization: Organization) -> dict[str, str]:
     }
 
 
-class Node:
+class NodeProcess:
     """One organization's node."""
 
     def __init__(self, supervisor: Supervisor, organization: Organization) -> None:
@@ -55,7 +55,7 @@ class Node:
                 "--until-eof",
             ],
             organization.account,
-            program_environment(organization),
+            build_command_environment(organization),
             organization.place,
             organization.logs / f"node-{self._starts}.log",
             speaks=True,
@@ -76,7 +76,7 @@ class Node:
         return self._running.pid
 
     @property
-    def up(self) -> bool:
+    def is_running(self) -> bool:
         return self._running is not None and self._running.process.poll() is None
 
     def kill(self) -> None:
@@ -85,7 +85,7 @@ class Node:
             self._supervisor.kill(self._running)
             self._running = None
 
-    def client(self, role: Literal["reader", "operator", "bridge"] = "reader") -> NodeClient:
+    def create_client(self, role: Literal["reader", "operator", "bridge"] = "reader") -> NodeClient:
         """A client of its local API."""
         return NodeClient.from_directory(self.organization.home, role).with_coalition(STUDY)
 
@@ -96,11 +96,15 @@ class Node:
             DemoError: it does not connect in time.
         """
 
-        def connected() -> bool:
-            rows = self.client().get_status()["members"]
+        def is_connected() -> bool:
+            rows = self.create_client().get_status()["members"]
             return set(members) <= {row["member"] for row in rows if row["connected"]}
 
-        until(connected, MEET_S, f"the node at {self.organization.title} to connect to {', '.join(members)}")
+        poll_until(
+            is_connected,
+            CONNECT_TIMEOUT_S,
+            f"the node at {self.organization.title} to connect to {', '.join(members)}",
+        )
 
     def wait_until_voting(self) -> None:
         """Wait until a node that was started again votes.
@@ -111,13 +115,13 @@ class Node:
             DemoError: it does not in time.
         """
 
-        def votes() -> bool:
-            return bool(self.client().get_status()["votes"])
+        def is_voting() -> bool:
+            return bool(self.create_client().get_status()["votes"])
 
-        until(votes, MEET_S, f"the node at {self.organization.title} to start voting")
+        poll_until(is_voting, CONNECT_TIMEOUT_S, f"the node at {self.organization.title} to start voting")
 
 
-def until(holds: Callable[[], bool], within_s: float, what: str) -> None:
+def poll_until(holds: Callable[[], bool], within_s: float, what: str) -> None:
     """Wait until a condition holds. It is looked at again and again.
 
     Raises:
@@ -134,4 +138,4 @@ def until(holds: Callable[[], bool], within_s: float, what: str) -> None:
                 raise DemoError(f"Timed out after {within_s:g} s waiting for {what}: {exc}") from exc
         if time.monotonic() > deadline:
             raise DemoError(f"Timed out after {within_s:g} s waiting for {what}")
-        pause.wait(LOOK_EVERY_S)
+        pause.wait(POLL_INTERVAL_S)

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from comity.node.dev.lifeline import build_lifeline_command
 from demo_main.accounts import Account
-from demo_main.nodes import until
+from demo_main.nodes import poll_until
 from demo_main.processes import Supervisor
 
 BUCKET: Final = "s3://for-the-institute/study"
-READY_S: Final = 60.0
+READY_TIMEOUT_S: Final = 60.0
 
 
 class ObjectStore:
@@ -34,13 +34,13 @@ class ObjectStore:
 
     def start(self, supervisor: Supervisor, account: Account, place: Path) -> None:
         """Start the server. `create_bucket` waits until it answers."""
-        words = build_lifeline_command(
+        argv = build_lifeline_command(
             sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)
         )
         log = place / "object-store.log"
-        supervisor.start("the object store", words, account, {"PATH": "/usr/bin:/bin"}, place, log)
+        supervisor.start("the object store", argv, account, {"PATH": "/usr/bin:/bin"}, place, log)
 
-    def make_bucket(self) -> None:
+    def create_bucket(self) -> None:
         """Make the bucket as soon as the server answers.
 
         Raises:
@@ -49,27 +49,27 @@ class ObjectStore:
 
         def try_create() -> bool:
             try:
-                self._files().makedirs(BUCKET, exist_ok=True)
+                self._open_filesystem().makedirs(BUCKET, exist_ok=True)
             except OSError:
                 return False
             return True
 
-        until(try_create, READY_S, "the object store")
+        poll_until(try_create, READY_TIMEOUT_S, "the object store")
 
-    def holds(self, name: str, data: bytes) -> bool:
+    def contains_version(self, name: str, data: bytes) -> bool:
         """Whether the bucket has these bytes as a version of a copy.
 
         A version's name is its salted digest, which the bytes alone do not give.
         """
-        files = self._files()
+        filesystem = self._open_filesystem()
         folder = f"{BUCKET}/{name}.versions/"
         # If the first version arrives during the search, s3fs lists the folder itself.
-        versions = (path for path in files.find(folder) if not path.rstrip("/").endswith(".versions"))
-        return any(files.cat_file(path) == data for path in versions)
+        versions = (path for path in filesystem.find(folder) if not path.rstrip("/").endswith(".versions"))
+        return any(filesystem.cat_file(path) == data for path in versions)
 
-    def _files(self) -> Any:
+    def _open_filesystem(self) -> Any:
         import s3fs
 
-        given = self.variables
-        options: dict[str, Any] = {"key": given["STUDY_KEY"], "secret": given["STUDY_SECRET"]}
-        return s3fs.S3FileSystem(endpoint_url=given["STUDY_STORE"], use_listings_cache=False, **options)
+        variables = self.variables
+        options: dict[str, Any] = {"key": variables["STUDY_KEY"], "secret": variables["STUDY_SECRET"]}
+        return s3fs.S3FileSystem(endpoint_url=variables["STUDY_STORE"], use_listings_cache=False, **options)

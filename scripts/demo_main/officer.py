@@ -18,8 +18,8 @@ from demo_main.processes import DemoError
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Playwright
 
-NAMES: Final = ("chromium", "chromium-browser", "google-chrome")
-SWITCHES: Final = (
+BROWSER_NAMES: Final = ("chromium", "chromium-browser", "google-chrome")
+BROWSER_FLAGS: Final = (
     "--no-sandbox",
     "--disable-gpu",
     "--no-first-run",
@@ -28,16 +28,16 @@ SWITCHES: Final = (
     "--disable-sync",
     "--disable-dev-shm-usage",
 )
-DEADLINE_MS: Final = 30_000
+ACTION_TIMEOUT_MS: Final = 30_000
 """Longest time for one step on the page, while the other programs of the demo are running."""
 
 
-def browser_program() -> str:
+def find_browser() -> str:
     """The machine's browser; empty if there is no browser, or if Playwright is missing."""
     if importlib.util.find_spec("playwright") is None:
         return ""
     return os.environ.get("COMITY_CHROMIUM", "") or next(
-        (p for name in NAMES if (p := shutil.which(name))), ""
+        (p for name in BROWSER_NAMES if (p := shutil.which(name))), ""
     )
 
 
@@ -51,28 +51,28 @@ class OfficersBrowser:
         self._browser: Browser | None = None
         self._page: Page | None = None
         # It starts while organizations make their homes. An error is raised when the page is needed.
-        self._opened = self._thread.submit(self._open, program)
+        self._opened = self._thread.submit(self._launch_browser, program)
 
-    def make_key(self, link: str) -> str:
+    def create_key(self, link: str) -> str:
         """Open the page with a link from `comity page`, and make a key. Returns the text of its public file."""
 
-        def at(page: Page) -> str:
+        def create_key_in_page(page: Page) -> str:
             page.goto(link)
             page.locator("h1", has_text="Overview").wait_for()
             page.locator("nav a", has_text="Your key").click()
             page.locator("#make").click()
             return page.locator("#companion").inner_text()
 
-        return self._at_page(at)
+        return self._run_on_page(create_key_in_page)
 
-    def approve(self, intent: str, picture: Path) -> str:
+    def approve_intent(self, intent: str, picture: Path) -> str:
         """Open an intent on the page, and sign its approval. Returns the text that the page then shows.
 
         Args:
             picture: the file for a picture of the page before the approval.
         """
 
-        def at(page: Page) -> str:
+        def approve_in_page(page: Page) -> str:
             page.evaluate("hash => { location.hash = hash }", f"#/intent/{intent}")
             page.locator("#digest").wait_for(state="attached")
             page.locator("#approve").wait_for()
@@ -82,7 +82,7 @@ class OfficersBrowser:
             page.locator("#outcome").wait_for()
             return page.locator("#outcome").inner_text()
 
-        return self._at_page(at)
+        return self._run_on_page(approve_in_page)
 
     def approve_result(self, version: str, picture: Path) -> str:
         """Open a result from the list of waiting work, look at its rows, and approve it for all members.
@@ -93,7 +93,7 @@ class OfficersBrowser:
             picture: the file for a picture of the page with the rows.
         """
 
-        def at(page: Page) -> str:
+        def approve_in_page(page: Page) -> str:
             page.locator("nav a", has_text="Waiting").click()
             page.locator(f'main a[href="#/result/{version}"]').first.click()
             page.locator("#look").click()
@@ -105,39 +105,39 @@ class OfficersBrowser:
             page.locator("#outcome", has_text="Your approval was submitted").wait_for()
             return " ".join(cells)
 
-        return self._at_page(at)
+        return self._run_on_page(approve_in_page)
 
     def close(self) -> None:
         """End the browser."""
 
-        def end() -> None:
+        def close_browser() -> None:
             if self._browser is not None:
                 self._browser.close()
             if self._driver is not None:
                 self._driver.stop()
 
-        self._do(end)
+        self._run_in_browser_thread(close_browser)
         self._thread.shutdown()
 
-    def _open(self, program: str) -> None:
+    def _launch_browser(self, program: str) -> None:
         from playwright.sync_api import sync_playwright
 
         self._driver = sync_playwright().start()
-        self._browser = self._driver.chromium.launch(executable_path=program, args=list(SWITCHES))
+        self._browser = self._driver.chromium.launch(executable_path=program, args=list(BROWSER_FLAGS))
         self._page = self._browser.new_page(viewport={"width": 1_000, "height": 900})
-        self._page.set_default_timeout(DEADLINE_MS)
+        self._page.set_default_timeout(ACTION_TIMEOUT_MS)
 
-    def _at_page(self, work: Any) -> str:
+    def _run_on_page(self, work: Any) -> str:
 
-        def at() -> str:
+        def run_when_open() -> str:
             self._opened.result()
             assert self._page is not None
             return str(work(self._page))
 
-        text: str = self._do(at)
+        text: str = self._run_in_browser_thread(run_when_open)
         return text
 
-    def _do(self, work: Any) -> Any:
+    def _run_in_browser_thread(self, work: Any) -> Any:
         """Run an action in the browser's thread.
 
         Raises:

@@ -16,22 +16,22 @@ from comity.node.dev.lifeline import build_lifeline_command
 from comity.node.dev.processes import ChildProcess
 from comity.node.launching.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.protocol.errors import ConfigError
-from demo_main.nodes import until
-from demo_main.organizations import Cast, Organization
+from demo_main.nodes import poll_until
+from demo_main.organizations import Organization, Participants
 from demo_main.processes import DemoError, Supervisor
-from demo_main.runs import Run, dagster_environment
+from demo_main.runs import RunSummary, build_dagster_environment
 
-READY_S: Final = 120.0
+READY_TIMEOUT_S: Final = 120.0
 """Three programs import Dagster at the same time, while others run."""
-RUN_S: Final = 120.0
+RUN_TIMEOUT_S: Final = 120.0
 """One run from the queue. Its process imports Dagster again."""
 LOCATION: Final = "definitions"
 _SOCKET_NAME: Final = "code"
-_QUEUE_EVERY_S: Final = 1
+_DEQUEUE_INTERVAL_S: Final = 1
 """Seconds between two looks at the queue; Dagster's own are five."""
 
 
-def governed_instance(organization: Organization) -> bytes:
+def build_dagster_yaml(organization: Organization) -> bytes:
     """The `dagster.yaml` of an instance in which every run is decided before it begins. All JSON is YAML."""
     settings = {
         "telemetry": {"enabled": False},
@@ -43,20 +43,22 @@ def governed_instance(organization: Organization) -> bytes:
         "run_coordinator": {
             "module": "comity.dagster_bridge",
             "class": "GovernedRunCoordinator",
-            "config": {"dequeue_interval_seconds": _QUEUE_EVERY_S},
+            "config": {"dequeue_interval_seconds": _DEQUEUE_INTERVAL_S},
         },
     }
     return f"{json.dumps(settings, indent=2)}\n".encode()
 
 
-class Orchestrator:
+class DagsterService:
     """One organization's Dagster service. `port` is the port of its webserver, or 0 without one."""
 
-    def __init__(self, supervisor: Supervisor, organization: Organization, cast: Cast, port: int = 0) -> None:
+    def __init__(
+        self, supervisor: Supervisor, organization: Organization, cast: Participants, port: int = 0
+    ) -> None:
         self.organization = organization
         self.port = port
         self._supervisor = supervisor
-        self._env = dagster_environment(organization, cast.exchange)
+        self._env = build_dagster_environment(organization, cast.exchange)
         self._running: dict[str, ChildProcess] = {}
 
     @property
@@ -72,27 +74,29 @@ class Orchestrator:
         """The socket of the code server. Only its organization can reach the folder, because the server runs code."""
         return self.organization.place / _SOCKET_NAME
 
-    def load(self) -> None:
+    def start_code_server(self) -> None:
         """Start its code server, which loads the definitions."""
         definitions = str(self.organization.project_folder / "definitions.py")
         # `dagster code-server start` would be a second process, which is only needed to reload code.
-        self._begin("code server", "dagster", "api", "grpc", "-s", str(self._socket), "-f", definitions)
+        self._start_process(
+            "code server", "dagster", "api", "grpc", "-s", str(self._socket), "-f", definitions
+        )
 
     def start(self) -> None:
         """Wait until the code server has loaded the definitions, and start the other processes."""
-        place, socket = self.organization.place, self._socket
+        folder, socket = self.organization.place, self._socket
         workspace = {
             "load_from": [{"grpc_server": {"socket": str(socket), "location_name": LOCATION}}],
         }
-        file = self.organization.account.file(place / "workspace.yaml", json.dumps(workspace).encode())
-        until(socket.exists, READY_S, f"the code server at {self.organization.title}")
-        self._begin("daemon", "dagster._daemon", "run", "-w", str(file))
+        file = self.organization.account.write_file(folder / "workspace.yaml", json.dumps(workspace).encode())
+        poll_until(socket.exists, READY_TIMEOUT_S, f"the code server at {self.organization.title}")
+        self._start_process("daemon", "dagster._daemon", "run", "-w", str(file))
         if self.port:
-            self._begin(
+            self._start_process(
                 "webserver", "dagster_webserver", "-h", "127.0.0.1", "-p", str(self.port), "-w", str(file)
             )
 
-    def _begin(self, name: str, module: str, *words: str) -> None:
+    def _start_process(self, name: str, module: str, *words: str) -> None:
         self._running[name] = self._supervisor.start(
             f"the {name} at {self.organization.title}",
             build_lifeline_command(sys.executable, "-m", module, *words),
@@ -109,24 +113,24 @@ class Orchestrator:
             DemoError: it does not in time.
         """
 
-        def knows() -> bool:
-            self._require_up()
+        def has_loaded_jobs() -> bool:
+            self._require_running()
             try:
                 return bool(self.web.find("release").job)
             except (OrchestratorError, ConfigError):
                 # It does not answer yet, or has not loaded the code location.
                 return False
 
-        until(knows, READY_S, f"the webserver at {self.organization.title}")
+        poll_until(has_loaded_jobs, READY_TIMEOUT_S, f"the webserver at {self.organization.title}")
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """End its processes. Runs in the queue stay there."""
-        self._supervisor.end(list(self._running.values()))
+        self._supervisor.stop(list(self._running.values()))
         self._running.clear()
         # A code server that is killed leaves its socket.
         self._socket.unlink(missing_ok=True)
 
-    def wait_for(self, run: str, *statuses: str, **tags: str) -> RunState:
+    def wait_for_run(self, run: str, *statuses: str, **tags: str) -> RunState:
         """Wait until a run has one of these statuses, and these tags `comity/...`.
 
         Raises:
@@ -134,8 +138,8 @@ class Orchestrator:
         """
         last_state: list[RunState] = []
 
-        def so() -> bool:
-            self._require_up()
+        def has_expected_state() -> bool:
+            self._require_running()
             state = self.web.get_run_state(run)
             last_state[:] = [state]
             return state.status in statuses and all(
@@ -143,16 +147,16 @@ class Orchestrator:
             )
 
         try:
-            until(so, RUN_S, f"run {run} to be {' or '.join(statuses)}")
+            poll_until(has_expected_state, RUN_TIMEOUT_S, f"run {run} to be {' or '.join(statuses)}")
         except (DemoError, OrchestratorError) as exc:
             state = last_state[0] if last_state else None
             raise DemoError(f"{exc}: {state}{self._running['daemon'].format_log_tail()}") from exc
         return last_state[0]
 
-    def read(self, run: str) -> Run:
+    def read_run(self, run: str) -> RunSummary:
         """Read a run from the webserver: how it ended, what it made, and why steps failed."""
-        answer = self.web.ask(_EVENTS, {"run": run})
-        details, log = answer["runOrError"], answer["logsForRun"]
+        response = self.web.ask(_RUN_EVENTS_QUERY, {"run": run})
+        details, log = response["runOrError"], response["logsForRun"]
         materialized: dict[str, Mapping[str, Any]] = {}
         failed: dict[str, Mapping[str, Any]] = {}
         times: dict[str, float] = {}
@@ -162,23 +166,25 @@ class Orchestrator:
                 name = str(event["eventType"]).replace("RUN_", "PIPELINE_", 1)
                 times.setdefault(name, float(event["timestamp"]) / 1_000)
             if event["__typename"] == "MaterializationEvent":
-                materialized["/".join(event["assetKey"]["path"])] = _values(event["metadataEntries"])
+                materialized["/".join(event["assetKey"]["path"])] = _parse_metadata_entries(
+                    event["metadataEntries"]
+                )
             elif event["__typename"] == "ExecutionStepFailureEvent":
                 failure = event["failureMetadata"] or {}
                 failed[event["stepKey"] or ""] = {
                     "description": failure.get("description") or (event["error"] or {}).get("message", ""),
-                    "metadata": _values(failure.get("metadataEntries", [])),
+                    "metadata": _parse_metadata_entries(failure.get("metadataEntries", [])),
                 }
         tags = {tag["key"]: tag["value"] for tag in details["tags"]}
-        return Run(run, details["jobName"], details["status"], materialized, failed, tags, times)
+        return RunSummary(run, details["jobName"], details["status"], materialized, failed, tags, times)
 
-    def _require_up(self) -> None:
+    def _require_running(self) -> None:
         for running in self._running.values():
             if running.process.poll() is not None:
                 raise DemoError(f"A process exited unexpectedly: {running.name}{running.format_log_tail()}")
 
 
-def _values(entries: list[dict[str, Any]]) -> dict[str, Any]:
+def _parse_metadata_entries(entries: list[dict[str, Any]]) -> dict[str, Any]:
     """Metadata as plain values, by the label."""
     values: dict[str, Any] = {}
     for entry in entries:
@@ -191,7 +197,7 @@ def _values(entries: list[dict[str, Any]]) -> dict[str, Any]:
     return values
 
 
-_EVENTS: Final = """query($run: ID!) {
+_RUN_EVENTS_QUERY: Final = """query($run: ID!) {
   runOrError(runId: $run) { ... on Run { status jobName tags { key value } } }
   logsForRun(runId: $run) { ... on EventConnection { events { __typename
     ... on MessageEvent { timestamp eventType }

@@ -85,7 +85,7 @@ ACCOUNTS: Final = ("north", "south", "institute", "board", "agent", "stranger")
 
 
 @dataclass(frozen=True, slots=True)
-class Cast:
+class Participants:
     """All participants, under one folder. `stewards` are listed by the name of their clinic."""
 
     place: Path
@@ -102,7 +102,7 @@ class Cast:
     stranger: Account
 
     @classmethod
-    def at(cls, place: Path, accounts: dict[str, Account]) -> Cast:
+    def from_folder(cls, place: Path, accounts: dict[str, Account]) -> Participants:
         north = Organization(
             "north", "clinic-north.example", "Clinic North", place / "north", accounts["north"], "clinic"
         )

@@ -12,18 +12,18 @@ from typing import Any, Final
 
 import pandas as pd
 
-NORTH: Final = (1, 3, 5, 6, 7, 10, 33)
+NORTH_INSTITUTIONS: Final = (1, 3, 5, 6, 7, 10, 33)
 """Institutions of Clinic North, which also treated the one patient without institution."""
-SOUTH: Final = (2, 4, 11, 12, 13, 15, 16, 21, 22, 26, 32)
+SOUTH_INSTITUTIONS: Final = (2, 4, 11, 12, 13, 15, 16, 21, 22, 26, 32)
 GROUP_ROWS_MIN: Final = 5
-STUDIED: Final = ("time", "status", "sex", "ph.ecog", "age_decade")
+STUDY_COLUMNS: Final = ("time", "status", "sex", "ph.ecog", "age_decade")
 """The columns that the purpose of the study names."""
 
 Fits = dict[tuple[str, str, float], float]
 """Estimates by statistic, group or covariate, and time (0 for the model's estimates)."""
 
 
-def all_patients() -> pd.DataFrame:
+def load_all_patients() -> pd.DataFrame:
     """All patients, in the order of the study."""
     from lifelines.datasets import load_lung
 
@@ -31,15 +31,15 @@ def all_patients() -> pd.DataFrame:
     return patients
 
 
-def clinic_patients(patients: pd.DataFrame, institutions: tuple[int, ...]) -> pd.DataFrame:
+def select_clinic_patients(patients: pd.DataFrame, institutions: tuple[int, ...]) -> pd.DataFrame:
     """The patients whom a clinic has treated. Clinic North also has the patient without an institution."""
-    wanted = patients["inst"].isin(institutions)
-    if institutions == NORTH:
-        wanted |= patients["inst"].isna()
-    return patients[wanted]
+    mask = patients["inst"].isin(institutions)
+    if institutions == NORTH_INSTITUTIONS:
+        mask |= patients["inst"].isna()
+    return patients[mask]
 
 
-def corrected(registry: Path) -> tuple[pd.DataFrame, str]:
+def correct_follow_up_time(registry: Path) -> tuple[pd.DataFrame, str]:
     """A clinic's registry with one follow-up a day longer, of a patient who is released, and the change in words."""
     rows = pd.read_csv(registry)
     sizes = rows.groupby("inst")["inst"].transform("size")
@@ -49,14 +49,14 @@ def corrected(registry: Path) -> tuple[pd.DataFrame, str]:
     return rows, f"In row {row} of the clinic's registry, `time` changes from {before} to {before + 1}"
 
 
-def released_directly(patients: pd.DataFrame) -> pd.DataFrame:
+def compute_expected_release(patients: pd.DataFrame) -> pd.DataFrame:
     """The rows and columns that the policy lets out, found without Comity."""
     sizes = patients.groupby("inst")["inst"].transform("size")
-    kept = patients[sizes >= GROUP_ROWS_MIN]
-    return kept.assign(age_decade=kept["age"] // 10 * 10)[list(STUDIED)]
+    released = patients[sizes >= GROUP_ROWS_MIN]
+    return released.assign(age_decade=released["age"] // 10 * 10)[list(STUDY_COLUMNS)]
 
 
-def fit_directly(rows: pd.DataFrame) -> Fits:
+def fit_survival_models(rows: pd.DataFrame) -> Fits:
     """Kaplan-Meier by sex on all rows, and a Cox model on those without missing values."""
     from lifelines import CoxPHFitter, KaplanMeierFitter
 
@@ -73,13 +73,13 @@ def fit_directly(rows: pd.DataFrame) -> Fits:
     return fits
 
 
-def fits_of_table(table: pd.DataFrame) -> Fits:
+def extract_estimates(table: pd.DataFrame) -> Fits:
     """The estimates in the table that the pipeline has made."""
     rows: Sequence[Mapping[Any, Any]] = table.to_dict(orient="records")
     return {(str(row["statistic"]), str(row["of"]), float(row["time"])): float(row["value"]) for row in rows}
 
 
-def greatest_difference(left: Fits, right: Fits) -> float:
+def compute_max_difference(left: Fits, right: Fits) -> float:
     """The largest difference between two sets of estimates; infinite if they are not for the same things."""
     if left.keys() != right.keys() or not left:
         return float("inf")

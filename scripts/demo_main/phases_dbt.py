@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from typing import Final
 
-from demo_main.commands import program
-from demo_main.phases_work import require_made
+from demo_main.commands import get_program_path
+from demo_main.phases_work import require_materialized
 from demo_main.processes import DemoError
-from demo_main.runs import RUN_S, environment_of
-from demo_main.stage import Stage
+from demo_main.runs import RUN_TIMEOUT_S, build_organization_environment
+from demo_main.stage import DemoState
 
 OFFLINE: Final = {"HTTPS_PROXY": "http://127.0.0.1:9"}
 """Nobody listens there. Whenever Dagster asks dbt for its version, dbt looks for newer ones on the internet."""
 
 
-def transform(stage: Stage) -> None:
+def run_dbt_project(stage: DemoState) -> None:
     """Run the dbt project of Clinic South. Its models read the release, which a Python asset has made."""
     south, story = stage.cast.south, stage.story
-    with story.phase(
+    with story.track_phase(
         "dbt", "Clinic South's analysts use dbt to build a report from the clinic's released data"
     ):
         project = south.project_folder
-        environment = environment_of(south, stage.cast.exchange, OFFLINE)
-        for words in (
+        environment = build_organization_environment(south, stage.cast.exchange, OFFLINE)
+        for argv in (
             ["dbt", "parse", "--quiet", "--project-dir", ".", "--profiles-dir", "."],
             [
                 "dagster",
@@ -36,22 +36,28 @@ def transform(stage: Stage) -> None:
                 "transform",
             ],
         ):
-            done = stage.supervisor.run(
-                [program(words[0]), *words[1:]], south.account, environment, project / "dbt", RUN_S
+            result = stage.supervisor.run(
+                [get_program_path(argv[0]), *argv[1:]],
+                south.account,
+                environment,
+                project / "dbt",
+                RUN_TIMEOUT_S,
             )
-            if done.status != 0:
-                raise DemoError(f"{' '.join(words)} exited with status {done.status}:\n{done.errors[-4000:]}")
-        run = stage.worker(south).read("transform")
-        require_made(run, "by_sex")
+            if result.status != 0:
+                raise DemoError(
+                    f"{' '.join(argv)} exited with status {result.status}:\n{result.errors[-4000:]}"
+                )
+        run = stage.get_worker(south).read_latest_run("transform")
+        require_materialized(run, "by_sex")
         metadata = run.made["by_sex"]
-        record = stage.record(south, metadata["comity/record"])
+        record = stage.fetch_record(south, metadata["comity/record"])
         content = record["body"]["content"]
-        story.say(
+        story.print_message(
             f"by_sex -> {metadata['comity/outcome']}: {content['rows']} rows, columns"
             f" {', '.join(content['columns'])}. excerpt -> refuse: the model would contain patient-level"
             " rows, and no policy classifies it, so dbt skips it."
         )
-        story.claim(
+        story.record_check(
             "models_decided",
             {
                 "exactly one model was built": set(run.made) == {"by_sex"},

@@ -9,110 +9,114 @@ from typing import Any
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.maintenance.proposal_files import get_proposal_path
 from comity.node.node_dir.node_directory import NodeDirectory
-from demo_main.nodes import MEET_S, until
+from demo_main.nodes import CONNECT_TIMEOUT_S, poll_until
 from demo_main.organizations import Organization
-from demo_main.phases_absence import DRAFT, DRAFT_JOB, made_under
-from demo_main.phases_work import require_made
+from demo_main.phases_absence import DRAFT, DRAFT_JOB, get_record_ids
+from demo_main.phases_work import require_materialized
 from demo_main.preparing import SITE
-from demo_main.stage import Stage
+from demo_main.stage import DemoState
 
 
-def introduce_ballots(stage: Stage) -> None:
+def enable_ballots(stage: DemoState) -> None:
     """All four sign the next epoch. It is the last one that needs everybody."""
     cast, story = stage.cast, stage.story
-    with story.phase("ballots", "All four members agree that a quorum can change the coalition from now on"):
+    with story.track_phase(
+        "ballots", "All four members agree that a quorum can change the coalition from now on"
+    ):
         others = (cast.north, cast.south, cast.board)
-        _change(stage, cast.institute, others, "one_may_be_away", "coalition", "upgrade", "--ballots")
-        status = stage.node(cast.institute).client().get_status()
-        story.say(
+        _propose_and_sign_epoch(
+            stage, cast.institute, others, "one_may_be_away", "coalition", "upgrade", "--ballots"
+        )
+        status = stage.get_node(cast.institute).create_client().get_status()
+        story.print_message(
             f"Configuration version (epoch) {status['epoch']} is active. The next change requires"
             f" {status['quorum']} of 4 members."
         )
 
 
-def changed_policy() -> dict[str, bytes]:
+def build_amended_policy() -> dict[str, bytes]:
     """The files of the policy, with what Clinic North adds to them."""
     names = ("policy.toml", "policy.cedar")
     return {name: (SITE / name).read_bytes() + (SITE / "added" / name).read_bytes() for name in names}
 
 
-def change_policy(stage: Stage) -> None:
+def change_policy(stage: DemoState) -> None:
     """A clinic proposes a rule while the Ethics Board is offline. Two others sign, and the next run is held to it."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "new_rule",
         "The Ethics Board's node is killed. Clinic North proposes a rule, and the remaining members sign it",
     ):
-        stage.node(cast.board).kill()
+        stage.get_node(cast.board).kill()
         north = cast.north
-        for name, content in changed_policy().items():
-            north.account.file(north.place / name, content)
+        for name, content in build_amended_policy().items():
+            north.account.write_file(north.place / name, content)
         others = (cast.south, cast.institute)
-        epoch = _change(
+        epoch = _propose_and_sign_epoch(
             stage, north, others, "policy_changed", "policy", "publish", north.place / "policy.toml"
         )
-        run = stage.make(DRAFT_JOB)
-        require_made(run, DRAFT)
+        run = stage.run_institute_job(DRAFT_JOB)
+        require_materialized(run, DRAFT)
         metadata = run.made[DRAFT]
-        decision = stage.decision(cast.institute, metadata["comity/permit"])
-        sentences = {cause["message"] for vote in decision["votes"] for cause in _causes(vote)}
-        story.say(
+        decision = stage.fetch_decision(cast.institute, metadata["comity/permit"])
+        messages = {cause["message"] for vote in decision["votes"] for cause in _list_vote_causes(vote)}
+        story.print_message(
             f"Without restarting any node: {DRAFT} -> {metadata['comity/outcome']},"
-            f" {metadata.get('comity/rows_withheld')} row withheld. {' '.join(sorted(sentences))}"
+            f" {metadata.get('comity/rows_withheld')} row withheld. {' '.join(sorted(messages))}"
         )
-        story.claim(
+        story.record_check(
             "policy_changed",
             {
-                "the board's node is down": not stage.node(cast.board).up,
+                "the board's node is down": not stage.get_node(cast.board).is_running,
                 "the decision used the new epoch": decision["epoch"] == epoch,
                 "the new rule was applied": (metadata["comity/outcome"], metadata.get("comity/rows_withheld"))
                 == ("restrict", 1),
             },
-            records={"epoch": epoch, **made_under(metadata)},
+            records={"epoch": epoch, **get_record_ids(metadata)},
             runs={"restricted": run.id},
         )
 
 
-def dismiss(stage: Stage) -> None:
+def dismiss_board(stage: DemoState) -> None:
     """The others dismiss the Ethics Board, which is still offline. Then they decide as three."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "dismissed",
         "The Ethics Board remains offline. The other three members dismiss it and continue without it",
     ):
         others = (cast.north, cast.institute)
-        words = ("coalition", "dismiss", cast.board.member)
-        epoch = _change(stage, cast.south, others, "partner_silent", *words)
+        arguments = ("coalition", "dismiss", cast.board.member)
+        epoch = _propose_and_sign_epoch(stage, cast.south, others, "partner_silent", *arguments)
         stage.dismissed = stage.nodes.pop(cast.board.name)
-        status = stage.node(cast.institute).client().get_status()
+        status = stage.get_node(cast.institute).create_client().get_status()
         members = {row["member"] for row in status["members"]}
-        run = stage.make("make_enrolment")
-        require_made(run, "enrolment")
+        run = stage.run_institute_job("make_enrolment")
+        require_materialized(run, "enrolment")
         metadata = run.made["enrolment"]
-        decision = stage.decision(cast.institute, metadata["comity/permit"])
+        decision = stage.fetch_decision(cast.institute, metadata["comity/permit"])
         voters = {vote["member"] for vote in decision["votes"]}
-        story.say(
+        story.print_message(
             f"Epoch {status['epoch']} has {len(members)} members. enrolment -> {metadata['comity/outcome']}"
             f" with {len(voters)} votes (quorum {status['quorum']})."
         )
-        story.claim(
+        story.record_check(
             "member_dismissed",
             {
                 "the board is no longer a member": members == {peer.member for peer in (cast.south, *others)},
                 "the decision used the new epoch": decision["epoch"] == epoch,
                 "all remaining members voted": voters == members,
             },
-            records={"epoch": epoch, **made_under(metadata)},
+            records={"epoch": epoch, **get_record_ids(metadata)},
             runs={"decided": run.id},
         )
 
 
-def _causes(vote: dict[str, Any]) -> list[dict[str, Any]]:
-    return [cause for judged in vote["classes"] for cause in judged["causes"]]
+def _list_vote_causes(vote: dict[str, Any]) -> list[dict[str, Any]]:
+    return [cause for evaluation in vote["classes"] for cause in evaluation["causes"]]
 
 
-def _change(
-    stage: Stage, author: Organization, others: tuple[Organization, ...], reason: str, *words: str | Path
+def _propose_and_sign_epoch(
+    stage: DemoState, author: Organization, others: tuple[Organization, ...], reason: str, *words: str | Path
 ) -> str:
     """Draft the next epoch and propose it; the others sign it. Returns its id when all of them are in it.
 
@@ -120,22 +124,24 @@ def _change(
         words: the command that drafts it.
     """
     file = author.place / f"{reason}.toml"
-    stage.comity(author, *words, "--out", file, "--home", author.home)
-    proposal = stage.comity(author, "coalition", "propose", file, "--reason", reason, "--home", author.home)
+    stage.run_comity(author, *words, "--out", file, "--home", author.home)
+    proposal = stage.run_comity(
+        author, "coalition", "propose", file, "--reason", reason, "--home", author.home
+    )
 
-    def sign(other: Organization) -> None:
+    def sign_proposal(other: Organization) -> None:
         copy = get_proposal_path(NodeDirectory(other.home), bytes.fromhex(proposal["draft"]))
-        until(copy.exists, MEET_S, f"the proposal to reach {other.title}")
-        stage.comity(other, "coalition", "sign", copy, "--yes", "--home", other.home)
+        poll_until(copy.exists, CONNECT_TIMEOUT_S, f"the proposal to reach {other.title}")
+        stage.run_comity(other, "coalition", "sign", copy, "--yes", "--home", other.home)
 
     with ThreadPoolExecutor(len(others)) as pool:
-        list(pool.map(sign, others))
+        list(pool.map(sign_proposal, others))
     for organization in (author, *others):
         # A node writes this file when the epoch is in force for it.
         kept = NodeDirectory(organization.home).coalition
-        until(
+        poll_until(
             lambda kept=kept: len(read_coalition_file(kept).epochs) > proposal["epoch"],
-            MEET_S,
+            CONNECT_TIMEOUT_S,
             f"{organization.title} to activate epoch {proposal['epoch']}",
         )
     draft: str = proposal["draft"]

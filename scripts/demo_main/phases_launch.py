@@ -3,37 +3,37 @@
 from __future__ import annotations
 
 from comity.node.launching.dagster_webserver import TICKET_TAG, Launch
-from demo_main.founding import load_service
-from demo_main.stage import Stage
+from demo_main.founding import load_dagster_service
+from demo_main.stage import DemoState
 
 
-def ask(stage: Stage) -> None:
+def launch_unauthorized_runs(stage: DemoState) -> None:
     """Launch a run by a click at Clinic North, and another with a copied ticket. Neither begins."""
     cast, story = stage.cast, stage.story
     # Its sensor sees the released data when it has loaded. The clinics go on meanwhile.
-    load_service(stage, cast.institute)
-    with story.phase(
+    load_dagster_service(stage, cast.institute)
+    with story.track_phase(
         "asked",
         "Someone launches a run from Clinic North's Dagster UI, and someone reuses the steward's ticket",
     ):
-        service = stage.service(cast.north)
-        place = service.web.find("release")
+        service = stage.get_service(cast.north)
+        job_location = service.web.find("release")
         ticket = service.web.get_run_state(stage.launched).tags[TICKET_TAG]
-        clicked = service.web.launch(Launch(place, ("released",)))
-        copied = service.web.launch(Launch(place, tags={TICKET_TAG: ticket}))
-        first = service.wait_for(clicked, "FAILURE", outcome="refuse")
-        second = service.wait_for(copied, "FAILURE", outcome="refuse")
-        runs = {"clicked": service.read(clicked), "copied": service.read(copied)}
-        story.say(
+        clicked = service.web.launch(Launch(job_location, ("released",)))
+        copied = service.web.launch(Launch(job_location, tags={TICKET_TAG: ticket}))
+        first = service.wait_for_run(clicked, "FAILURE", outcome="refuse")
+        second = service.wait_for_run(copied, "FAILURE", outcome="refuse")
+        runs = {"clicked": service.read_run(clicked), "copied": service.read_run(copied)}
+        story.print_message(
             f"The run launched from the UI: released -> {first.tags['comity/outcome']}"
             f" ({first.tags['comity/reason']})"
         )
-        story.say(
+        story.print_message(
             f"The run with the reused ticket -> {second.tags['comity/outcome']}"
             f" ({second.tags['comity/reason']})"
         )
         began = {name: "PIPELINE_START" in run.events for name, run in runs.items()}
-        story.claim(
+        story.record_check(
             "ticket_required",
             {
                 "the run was refused because it had no ticket": "nobody_asked"
@@ -42,7 +42,7 @@ def ask(stage: Stage) -> None:
             },
             runs={"clicked": clicked},
         )
-        story.claim(
+        story.record_check(
             "second_run_refused",
             {
                 "the run was refused because the ticket was already used": second.tags["comity/reason"]
@@ -52,4 +52,4 @@ def ask(stage: Stage) -> None:
             },
             runs={"first": stage.launched, "second": copied},
         )
-    stage.service(cast.institute).start()
+    stage.get_service(cast.institute).start()

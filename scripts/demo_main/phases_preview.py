@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from demo_main.phases_work import require_made
-from demo_main.runs import variables_in
-from demo_main.stage import Stage
+from demo_main.phases_work import require_materialized
+from demo_main.runs import read_env_file
+from demo_main.stage import DemoState
 
 PREVIEW: Final = "pr-12"
 
 
-def preview(stage: Stage) -> None:
+def run_in_preview(stage: DemoState) -> None:
     """Make an asset in a preview. Production has none of it, and nothing of it is left at the end."""
     institute, story = stage.cast.institute, stage.story
-    with story.phase(
+    with story.track_phase(
         "preview", "A pull request at the institute materializes `enrolment` in a preview environment"
     ):
         home = ("--home", institute.home)
-        stage.comity(institute, "preview", "start", PREVIEW, "--class", "data-steward", *home)
+        stage.run_comity(institute, "preview", "start", PREVIEW, "--class", "data-steward", *home)
         token = institute.place / f"{PREVIEW}.token"
         realm = f"preview/{PREVIEW}"
-        stage.comity(
+        stage.run_comity(
             institute,
             *(
                 "worker",
@@ -38,27 +38,27 @@ def preview(stage: Stage) -> None:
             ),
             *home,
         )
-        run = stage.make("make_enrolment", COMITY_PREVIEW=PREVIEW, **variables_in(token))
-        require_made(run, "enrolment")
+        run = stage.run_institute_job("make_enrolment", COMITY_PREVIEW=PREVIEW, **read_env_file(token))
+        require_materialized(run, "enrolment")
         metadata = run.made["enrolment"]
-        apart = institute.assets / ".apart" / realm
-        file_names = {path.name for path in apart.iterdir()}
-        stage.comity(institute, "preview", "end", PREVIEW, "--folder", institute.assets, "--yes", *home)
-        story.say(
+        preview_folder = institute.assets / ".apart" / realm
+        file_names = {path.name for path in preview_folder.iterdir()}
+        stage.run_comity(institute, "preview", "end", PREVIEW, "--folder", institute.assets, "--yes", *home)
+        story.print_message(
             f"enrolment -> {metadata['comity/outcome']} in {realm}, using a token that is valid only in that"
             " environment. When the preview is closed, its data is deleted and its credential and token are"
             " revoked."
         )
-        story.claim(
+        story.record_check(
             "preview_apart",
             {
-                "the asset was materialized in the preview": stage.record(
+                "the asset was materialized in the preview": stage.fetch_record(
                     institute, metadata["comity/record"]
                 )["header"]["realm"]
                 == realm,
                 "the output was kept separate from production": "enrolment.parquet" in file_names
                 and not (institute.assets / "enrolment.parquet").exists(),
-                "the preview's data was deleted": not apart.exists(),
+                "the preview's data was deleted": not preview_folder.exists(),
             },
             records={
                 "intent": metadata["comity/intent"],

@@ -8,32 +8,32 @@ from pathlib import Path
 
 import psycopg2
 
-from demo_main.commands import program
-from demo_main.phases_work import require_made
+from demo_main.commands import get_program_path
+from demo_main.phases_work import require_materialized
 from demo_main.processes import DemoError
-from demo_main.runs import RUN_S, environment_of
-from demo_main.stage import Stage
-from postgresql import control_program, postgresql
+from demo_main.runs import RUN_TIMEOUT_S, build_organization_environment
+from demo_main.stage import DemoState
+from postgresql_server import find_pg_ctl, run_postgresql
 
 
-def query(stage: Stage) -> None:
+def run_warehouse_job(stage: DemoState) -> None:
     """Run the warehouse of Clinic South, under its own rules."""
     south, story = stage.cast.south, stage.story
-    with story.phase(
+    with story.track_phase(
         "warehouse",
         "Clinic South stores its tables in PostgreSQL, and Comity applies restrictions in the database",
     ):
-        if control_program() is None:
-            story.say("Skipping the warehouse example, because PostgreSQL is not installed.")
+        if find_pg_ctl() is None:
+            story.print_message("Skipping the warehouse example, because PostgreSQL is not installed.")
             return
-        with postgresql("UTC") as given:
-            url, folder = given.replace("+psycopg2", ""), Path(given.partition("host=")[2])
+        with run_postgresql("UTC") as server_url:
+            url, folder = server_url.replace("+psycopg2", ""), Path(server_url.partition("host=")[2])
             if south.account.uid is not None:
                 # Only the clinic reaches the server's socket.
                 os.chown(folder, -1, south.account.uid)
                 folder.chmod(0o710)
             project = south.project_folder
-            words = [
+            arguments = [
                 "job",
                 "execute",
                 "-f",
@@ -43,26 +43,26 @@ def query(stage: Stage) -> None:
                 "-j",
                 "warehouse",
             ]
-            environment = environment_of(south, stage.cast.exchange, {"WAREHOUSE_URL": url})
-            done = stage.supervisor.run(
-                [program("dagster"), *words], south.account, environment, project, RUN_S
+            environment = build_organization_environment(south, stage.cast.exchange, {"WAREHOUSE_URL": url})
+            result = stage.supervisor.run(
+                [get_program_path("dagster"), *arguments], south.account, environment, project, RUN_TIMEOUT_S
             )
-            if done.status != 0:
+            if result.status != 0:
                 raise DemoError(
-                    f"The PostgreSQL run exited with status {done.status}:\n{done.errors[-4000:]}"
+                    f"The PostgreSQL run exited with status {result.status}:\n{result.errors[-4000:]}"
                 )
             with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
                 cursor.execute("select * from cohort")
                 columns, rows = [column[0] for column in cursor.description or ()], cursor.fetchall()
-        run = stage.worker(south).read("warehouse")
-        require_made(run, "admissions", "cohort")
+        run = stage.get_worker(south).read_latest_run("warehouse")
+        require_materialized(run, "admissions", "cohort")
         loaded, cohort = run.made["admissions"], run.made["cohort"]
-        story.say(
+        story.print_message(
             f"admissions -> {loaded['comity/outcome']}: the step loads the table, and Comity hashes it in"
             f" the database. cohort -> {cohort['comity/outcome']}: {len(rows)} rows, columns"
             f" {', '.join(columns)}. Example row: {rows[0]}"
         )
-        story.claim(
+        story.record_check(
             "restricted_in_postgresql",
             {
                 "the institution column is withheld": "inst" not in columns

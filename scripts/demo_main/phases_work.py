@@ -15,196 +15,209 @@ import pandas as pd
 from comity.attestation.authority.signing import compute_key_id
 from comity.node.node_dir.keystore import get_public_key_path, load_public_key
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from demo_main.commands import program
+from demo_main.commands import get_program_path
 from demo_main.organizations import OWN, Organization
 from demo_main.patients import (
-    NORTH,
-    SOUTH,
-    STUDIED,
-    clinic_patients,
-    fit_directly,
-    fits_of_table,
-    greatest_difference,
-    released_directly,
+    NORTH_INSTITUTIONS,
+    SOUTH_INSTITUTIONS,
+    STUDY_COLUMNS,
+    compute_expected_release,
+    compute_max_difference,
+    extract_estimates,
+    fit_survival_models,
+    select_clinic_patients,
 )
 from demo_main.processes import DemoError
-from demo_main.runs import RUN_S, WORKER, Run, environment_of
-from demo_main.stage import Stage
+from demo_main.runs import RUN_TIMEOUT_S, WORKER_NAME, RunSummary, build_organization_environment
+from demo_main.stage import DemoState
 
-EQUAL: Final = 1e-9
-RELEASED: Final = ("**",)
+TOLERANCE: Final = 1e-9
+RELEASE_TICKET_ASSETS: Final = ("**",)
 """The assets that a ticket for the job `release` names. Partners read the ticket, so it names no internal asset."""
 
 
-def release(stage: Stage) -> None:
+def release_patient_data(stage: DemoState) -> None:
     """Both clinics at once: Clinic North over its webserver and daemon, Clinic South by Dagster's command line."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "release", "Both clinics release patient data at the same time, at the request of their data stewards"
     ):
         with ThreadPoolExecutor(2) as pool:
-            north = pool.submit(_launched, stage)
-            south = pool.submit(_executed, stage)
+            north = pool.submit(_launch_north_release, stage)
+            south = pool.submit(_execute_south_release, stage)
             runs = {"north": north.result(), "south": south.result()}
-        for organization, institutions in ((cast.north, NORTH), (cast.south, SOUTH)):
+        for organization, institutions in (
+            (cast.north, NORTH_INSTITUTIONS),
+            (cast.south, SOUTH_INSTITUTIONS),
+        ):
             run = runs[organization.name]
-            require_made(run, "patients", "released")
-            own = clinic_patients(stage.patients, institutions)
-            _look_at_patients(stage, organization, run, len(own))
-            _look_at_released(stage, organization, run, released_directly(own))
+            require_materialized(run, "patients", "released")
+            clinic_rows = select_clinic_patients(stage.patients, institutions)
+            _check_patients_asset(stage, organization, run, len(clinic_rows))
+            _check_released_asset(stage, organization, run, compute_expected_release(clinic_rows))
 
 
-def _launched(stage: Stage) -> Run:
+def _launch_north_release(stage: DemoState) -> RunSummary:
     """A run of Clinic North. Its steward launches the run over GraphQL, and its daemon starts it after the decision."""
-    service = stage.service(stage.cast.north)
+    service = stage.get_service(stage.cast.north)
     service.wait_until_ready()
     steward = stage.cast.stewards["north"]
-    answer = stage.commands.comity(
+    response = stage.commands.run_comity(
         steward.account,
         steward.place,
-        *("launch", "release", "--url", service.url, "--wait", str(int(RUN_S))),
+        *("launch", "release", "--url", service.url, "--wait", str(int(RUN_TIMEOUT_S))),
         *("--key", steward.key, "--credential", stage.credentials[steward.path]),
-        *(part for asset in RELEASED for part in ("--asset", f"{steward.organization.member}/{asset}")),
+        *(
+            part
+            for asset in RELEASE_TICKET_ASSETS
+            for part in ("--asset", f"{steward.organization.member}/{asset}")
+        ),
         *("--home", steward.organization.home),
     )
-    stage.launched = answer["run"]
-    state = service.wait_for(answer["run"], "SUCCESS", outcome="restrict", launch="handed")
-    run = service.read(answer["run"])
+    stage.launched = response["run"]
+    state = service.wait_for_run(response["run"], "SUCCESS", outcome="restrict", launch="handed")
+    run = service.read_run(response["run"])
     permit = (
-        stage.node(stage.cast.north)
-        .client()
+        stage.get_node(stage.cast.north)
+        .create_client()
         .with_coalition(OWN)
         .get_decision(run.made["patients"]["comity/permit"])
     )
     began = run.events.get("PIPELINE_START", 0.0)
-    stage.story.say(
+    stage.story.print_message(
         f"Clinic North: the steward launches run {run.id[:8]} through GraphQL. The run waits for the"
         f" decision and starts {began - permit['t']:.0f} s after the permit is issued."
     )
-    stage.story.claim(
+    stage.story.record_check(
         "launched_by_daemon",
         {
             "the run was queued": "PIPELINE_ENQUEUED" in run.events,
             "the decision came before the run started": state.tags["comity/launch"] == "handed"
             and permit["t"] <= began,
-            "the steward is the requester": stage.requester(stage.cast.north, run) == steward.spiffe,
+            "the steward is the requester": stage.find_requester(stage.cast.north, run) == steward.spiffe,
         },
-        records=_ids("north", run.made["released"]) | {"ticket": answer["ticket"]},
+        records=_get_prefixed_record_ids("north", run.made["released"]) | {"ticket": response["ticket"]},
         runs={"launched": run.id},
     )
     return run
 
 
-def _executed(stage: Stage) -> Run:
+def _execute_south_release(stage: DemoState) -> RunSummary:
     """A run of Clinic South by `dagster job execute`, read back from the event log."""
     south = stage.cast.south
-    ticket = stage.ticket(stage.cast.stewards["south"], "release", *RELEASED)
+    ticket = stage.issue_ticket(stage.cast.stewards["south"], "release", *RELEASE_TICKET_ASSETS)
     project = south.project_folder
-    words = ("-f", str(project / "definitions.py"), "-d", str(project), "-j", "release")
-    done = stage.supervisor.run(
-        [program("dagster"), "job", "execute", *words],
+    arguments = ("-f", str(project / "definitions.py"), "-d", str(project), "-j", "release")
+    result = stage.supervisor.run(
+        [get_program_path("dagster"), "job", "execute", *arguments],
         south.account,
-        environment_of(south, stage.cast.exchange, {"COMITY_TICKET": str(ticket)}),
+        build_organization_environment(south, stage.cast.exchange, {"COMITY_TICKET": str(ticket)}),
         south.place,
-        RUN_S,
+        RUN_TIMEOUT_S,
     )
-    run = stage.worker(south).read("release")
+    run = stage.get_worker(south).read_latest_run("release")
     if not run.succeeded and not run.failed:
         raise DemoError(
-            f"`dagster job execute -j release` exited with status {done.status}:\n{done.errors[-4000:]}"
+            f"`dagster job execute -j release` exited with status {result.status}:\n{result.errors[-4000:]}"
         )
     return run
 
 
-def require_made(run: Run, *assets: str) -> None:
+def require_materialized(run: RunSummary, *assets: str) -> None:
     """Check that a run has made these assets.
 
     Raises:
         DemoError: it has not, with what Dagster says.
     """
     if not run.succeeded or set(assets) - set(run.made):
-        raise DemoError(f"Run {run.id} of job {run.job} has status {run.status}: {run.description()}")
+        raise DemoError(
+            f"Run {run.id} of job {run.job} has status {run.status}: {run.get_failure_description()}"
+        )
 
 
-def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: int) -> None:
+def _check_patients_asset(stage: DemoState, organization: Organization, run: RunSummary, rows: int) -> None:
     """Check the asset that is permitted whole, and stays at home."""
     metadata = run.made["patients"]
-    own = stage.node(organization).client().with_coalition(OWN)
-    permit: dict[str, Any] = dict(own.get_decision(metadata["comity/permit"]))
-    content = own.get_record(metadata["comity/record"])["body"]["content"]
+    client = stage.get_node(organization).create_client().with_coalition(OWN)
+    permit: dict[str, Any] = dict(client.get_decision(metadata["comity/permit"]))
+    content = client.get_record(metadata["comity/record"])["body"]["content"]
     name = f"{organization.member}/patients".encode()
     partners = [other for other in stage.cast.organizations if other is not organization]
     stores = [file for partner in partners for file in partner.home.glob("store*")]
-    stage.story.claim(
+    stage.story.record_check(
         "decided_at_home",
         {
             "only the clinic voted": [vote["member"] for vote in permit["votes"]] == [organization.member],
             "the asset name is absent from the partners' stores": bool(stores)
             and not any(name in f.read_bytes() for f in stores),
         },
-        records=_ids(organization.name, metadata),
+        records=_get_prefixed_record_ids(organization.name, metadata),
     )
-    home = organization.assets / "patients"
-    away = stage.cast.exchange / organization.member / "patients"
-    stage.story.say(
+    local_path = organization.assets / "patients"
+    exchange_path = stage.cast.exchange / organization.member / "patients"
+    stage.story.print_message(
         f"{organization.title}: patients -> {permit['outcome']}: {content['rows']} rows with all"
         f" {len(content['columns'])} columns. The clinic decided alone, and its partners have no record of"
         " this asset."
     )
-    stage.story.claim(
+    stage.story.record_check(
         "executed",
         {
             "executed": (metadata["comity/outcome"], permit["outcome"]) == ("execute", "execute"),
             "all rows were written": content["rows"] == rows,
-            "the asset is stored only at the clinic": home.exists() and not away.exists(),
+            "the asset is stored only at the clinic": local_path.exists() and not exchange_path.exists(),
         },
-        records=_ids(organization.name, metadata),
+        records=_get_prefixed_record_ids(organization.name, metadata),
         runs={organization.name: run.id},
     )
 
 
-def _look_at_released(stage: Stage, organization: Organization, run: Run, expected: pd.DataFrame) -> None:
+def _check_released_asset(
+    stage: DemoState, organization: Organization, run: RunSummary, expected: pd.DataFrame
+) -> None:
     """Check the asset that is permitted in part: its columns, its rows, and the values that are withheld."""
     metadata = run.made["released"]
-    permit = stage.decision(organization, metadata["comity/permit"])
-    content = stage.record(organization, metadata["comity/record"])["body"]["content"]
+    permit = stage.fetch_decision(organization, metadata["comity/permit"])
+    content = stage.fetch_record(organization, metadata["comity/record"])["body"]["content"]
     stage.rows_released += content["rows"]
     if organization is stage.cast.south:
         stage.released_before = metadata["comity/record"]
     path = stage.cast.exchange / organization.member / "released.parquet"
     table = pd.read_parquet(path)
-    in_bucket = organization is not stage.cast.north or stage.store.holds(
+    in_bucket = organization is not stage.cast.north or stage.store.contains_version(
         f"{organization.member}/released.parquet", path.read_bytes()
     )
-    obligations = [term["message"] or term["code"] for term in metadata.get("comity/obligations", [])]
-    stage.story.say(
+    obligations = [
+        obligation["message"] or obligation["code"] for obligation in metadata.get("comity/obligations", [])
+    ]
+    stage.story.print_message(
         f"{organization.title}: released -> {permit['outcome']}: {content['rows']} rows, columns"
         f" {', '.join(content['columns'])}. Withheld:"
         f" {', '.join(metadata.get('comity/columns_withheld', []))}. Obligations: {'; '.join(obligations)}"
     )
-    withheld = [row for row in stage.withheld(organization) if row["asset"].endswith("/released")]
+    withheld = [row for row in stage.list_withheld_data(organization) if row["asset"].endswith("/released")]
     for row in withheld:
-        stage.story.say(
+        stage.story.print_message(
             f"    Withheld rows (listed only at the clinic): {row['rows']} with {row['column']} ="
             f" {', '.join(row['values'])}"
         )
-    stage.story.claim(
+    stage.story.record_check(
         "restricted",
         {
             "restricted": (metadata["comity/outcome"], permit["outcome"]) == ("restrict", "restrict"),
-            "columns": tuple(content["columns"]) == tuple(table.columns) == STUDIED,
+            "columns": tuple(content["columns"]) == tuple(table.columns) == STUDY_COLUMNS,
             "the output has the expected rows": content["rows"] == len(table)
             and table.equals(expected.reset_index(drop=True)),
             "the bucket has the same file": in_bucket,
             "the count of withheld rows matches": sum(row["rows"] for row in withheld)
             == metadata.get("comity/rows_withheld"),
         },
-        records=_ids(organization.name, metadata),
+        records=_get_prefixed_record_ids(organization.name, metadata),
         runs={organization.name: run.id},
     )
 
 
-def _ids(name: str, metadata: Any) -> dict[str, str]:
+def _get_prefixed_record_ids(name: str, metadata: Any) -> dict[str, str]:
     """The records that a materialization names."""
     return {
         f"{name}_{what}": metadata[f"comity/{key}"]
@@ -212,33 +225,37 @@ def _ids(name: str, metadata: Any) -> dict[str, str]:
     }
 
 
-def pool(stage: Stage) -> None:
+def pool_after_approval(stage: DemoState) -> None:
     """The institute's sensor asks for the pooling. The run is held until another organization approves."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "defer",
         "The institute's sensor detects the released data and requests to pool it, which requires an"
         " approval",
     ):
-        worker = stage.worker(cast.institute)
-        held = worker.wait("make_pooled", "QUEUED", hold="held")
-        intent = held.tags["comity/intent"]
-        story.say(f"Run {held.id[:8]} is held in the Dagster queue. Waiting for: {held.tags['comity/needs']}")
-        waiting = {row["intent"] for row in stage.node(cast.institute).client().list_waiting_intents()}
-        before = stage.intent(intent)
-        way = give_approval(stage, intent)
-        run = worker.wait("make_pooled", "SUCCESS", "FAILURE", "CANCELED")
-        require_made(run, "pooled")
+        worker = stage.get_worker(cast.institute)
+        held_run = worker.wait_for_run("make_pooled", "QUEUED", hold="held")
+        intent = held_run.tags["comity/intent"]
+        story.print_message(
+            f"Run {held_run.id[:8]} is held in the Dagster queue. Waiting for: {held_run.tags['comity/needs']}"
+        )
+        waiting = {
+            row["intent"] for row in stage.get_node(cast.institute).create_client().list_waiting_intents()
+        }
+        before = stage.fetch_intent(intent)
+        approval_message = approve_as_officer(stage, intent)
+        run = worker.wait_for_run("make_pooled", "SUCCESS", "FAILURE", "CANCELED")
+        require_materialized(run, "pooled")
         metadata = run.made["pooled"]
-        (approval,) = _approvals(stage, intent)
-        record = stage.record(cast.institute, approval)
-        rows = stage.record(cast.institute, metadata["comity/record"])["body"]["content"]["rows"]
-        story.say(
-            f"{way}. The held run resumes automatically under the same intent ({intent[:16]}): pooled ->"
+        (approval,) = _list_approval_ids(stage, intent)
+        record = stage.fetch_record(cast.institute, approval)
+        rows = stage.fetch_record(cast.institute, metadata["comity/record"])["body"]["content"]["rows"]
+        story.print_message(
+            f"{approval_message}. The held run resumes automatically under the same intent ({intent[:16]}): pooled ->"
             f" {metadata['comity/outcome']}, {rows} rows."
         )
-        away = cast.officer.organization
-        story.claim(
+        approving_organization = cast.officer.organization
+        story.record_check(
             "deferred_then_executed",
             {
                 "the intent was deferred": intent in waiting
@@ -246,106 +263,107 @@ def pool(stage: Stage) -> None:
                 and not before["permit"],
                 "the same intent was used": metadata["comity/intent"] == intent
                 and intent in record["header"]["subject"],
-                "another organization approved it": record["member"] == away.member,
+                "another organization approved it": record["member"] == approving_organization.member,
                 "the approver's key is not the requester's key": record["header"]["key"]
-                not in key_ids(cast.institute.place),
+                not in find_key_ids(cast.institute.place),
             },
-            records={"approval": approval, **_ids("pooled", metadata)},
+            records={"approval": approval, **_get_prefixed_record_ids("pooled", metadata)},
             runs={"executed": run.id},
         )
-        story.claim(
+        story.record_check(
             "held_run_released",
             {
-                "the run was held in the queue": (held.status, held.tags["comity/hold"])
+                "the run was held in the queue": (held_run.status, held_run.tags["comity/hold"])
                 == ("QUEUED", "held"),
-                "nothing was materialized before the approval": not held.made,
-                "the same run resumed": (run.id, run.tags.get("comity/hold")) == (held.id, "released"),
+                "nothing was materialized before the approval": not held_run.made,
+                "the same run resumed": (run.id, run.tags.get("comity/hold")) == (held_run.id, "released"),
                 "a sensor requested the run": run.tags.get("dagster/sensor_name") == "pooling",
             },
-            records={"approval": approval, **_ids("pooled", metadata)},
+            records={"approval": approval, **_get_prefixed_record_ids("pooled", metadata)},
             runs={"released": run.id},
         )
 
 
-def _approvals(stage: Stage, intent: str) -> list[str]:
+def _list_approval_ids(stage: DemoState, intent: str) -> list[str]:
     """Ids of the approvals of an intent that the institute's node holds."""
-    return [row["approval"] for row in stage.intent(intent)["approvals"]]
+    return [row["approval"] for row in stage.fetch_intent(intent)["approvals"]]
 
 
-def give_approval(stage: Stage, intent: str) -> str:
+def approve_as_officer(stage: DemoState, intent: str) -> str:
     """Have the officer of Clinic South approve, at that clinic's node. Returns a sentence about it."""
     officer = stage.cast.officer
-    away = officer.organization
+    organization = officer.organization
     if stage.browser is None:
-        stage.comity(
-            away,
-            *("approve", intent, "--yes", "--key", officer.key, "--home", away.home),
+        stage.run_comity(
+            organization,
+            *("approve", intent, "--yes", "--key", officer.key, "--home", organization.home),
             *("--credential", stage.credentials[officer.path]),
         )
         return (
-            f"{officer.title.capitalize()} at {away.title} approves with `comity approve`, using a key that"
+            f"{officer.title.capitalize()} at {organization.title} approves with `comity approve`, using a key that"
             f" is stored in {officer.place.name}/ rather than at the institute"
         )
-    stage.browser.approve(intent, stage.results / "approval.png")
+    stage.browser.approve_intent(intent, stage.results / "approval.png")
     return (
-        f"{officer.title.capitalize()} at {away.title} approves in the web UI of the clinic's node, using a"
+        f"{officer.title.capitalize()} at {organization.title} approves in the web UI of the clinic's node, using a"
         " key that was created in the browser and cannot be exported"
     )
 
 
-def key_ids(place: Path) -> set[str]:
+def find_key_ids(place: Path) -> set[str]:
     """The ids of the private keys that lie anywhere below a folder. Keys of certificates for TLS sign no records."""
     public = (get_public_key_path(path) for path in place.rglob("*.pem"))
     return {compute_key_id(load_public_key(path)).hex() for path in public if path.exists()}
 
 
-def spelled(terms: list[dict[str, Any]]) -> str:
+def format_reasons(terms: list[dict[str, Any]]) -> str:
     """Causes or needs in words."""
-    return "; ".join(term["message"] or f"{term['code']} {term['parameters']}" for term in terms)
+    return "; ".join(reason["message"] or f"{reason['code']} {reason['parameters']}" for reason in terms)
 
 
-def estimate(stage: Stage) -> None:
+def estimate_survival(stage: DemoState) -> None:
     """The institute estimates survival. The result is the same without Comity, and belongs to the institute alone."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "transition",
         "The institute estimates survival. Both clinics have waived their consent rights over the result",
     ):
-        run = stage.make("make_survival")
-        require_made(run, "survival")
+        run = stage.run_institute_job("make_survival")
+        require_materialized(run, "survival")
         metadata = run.made["survival"]
         stage.survival = metadata["comity/record"]
         table = pd.read_parquet(cast.institute.assets / "survival.parquet")
-        stage.fits = fits_of_table(table)
-        stage.direct = fit_directly(released_directly(stage.patients))
-        difference = greatest_difference(stage.fits, stage.direct)
-        story.say(
+        stage.fits = extract_estimates(table)
+        stage.direct = fit_survival_models(compute_expected_release(stage.patients))
+        difference = compute_max_difference(stage.fits, stage.direct)
+        story.print_message(
             f"survival -> {metadata['comity/outcome']}: Kaplan-Meier curves by sex and a Cox model,"
             f" {len(stage.fits)} estimates in total. Fitting the same rows without Comity gives results that"
             f" differ by at most {difference:.1e}."
         )
-        story.claim(
+        story.record_check(
             "curves_equal",
-            {"the estimates match to within 1e-9": difference <= EQUAL},
-            records=_ids("survival", metadata),
+            {"the estimates match to within 1e-9": difference <= TOLERANCE},
+            records=_get_prefixed_record_ids("survival", metadata),
             runs={"survival": run.id},
         )
         logs = "".join(path.read_text() for path in cast.institute.logs.glob("node-*.log"))
-        story.claim(
+        story.record_check(
             "worked_without_home",
-            {"the worker appears in the node's log": f'"worker": "{WORKER}"' in logs},
-            records=_ids("survival", metadata),
+            {"the worker appears in the node's log": f'"worker": "{WORKER_NAME}"' in logs},
+            records=_get_prefixed_record_ids("survival", metadata),
             runs={"survival": run.id},
         )
-        actuation = stage.record(cast.institute, stage.survival)
-        (source,) = actuation["body"]["inputs"]
-        before = stage.record(cast.institute, source)["header"]["governance"]["owners"]
-        after = actuation["header"]["governance"]["owners"]
-        story.say(
-            f"Owners of `pooled`: {_named(stage, before)}. Owners of `survival`: {_named(stage, after)}. The"
+        materialization = stage.fetch_record(cast.institute, stage.survival)
+        (source,) = materialization["body"]["inputs"]
+        before = stage.fetch_record(cast.institute, source)["header"]["governance"]["owners"]
+        after = materialization["header"]["governance"]["owners"]
+        story.print_message(
+            f"Owners of `pooled`: {_format_member_titles(stage, before)}. Owners of `survival`:"
+            f" {_format_member_titles(stage, after)}. The"
             " clinics' signed waivers apply only to `survival`."
         )
-        story.claim(
+        story.record_check(
             "owners_released",
             {
                 "the clinics own `pooled`": {cast.north.member, cast.south.member} <= set(before),
@@ -356,67 +374,71 @@ def estimate(stage: Stage) -> None:
         )
 
 
-def _named(stage: Stage, members: list[str]) -> str:
+def _format_member_titles(stage: DemoState, members: list[str]) -> str:
     return ", ".join(stage.cast.titles[member] for member in members)
 
 
-def delegate(stage: Stage) -> None:
+def check_agent_delegation(stage: DemoState) -> None:
     """An agent makes what was delegated to it, and asks for one asset more."""
     cast, story = stage.cast, stage.story
-    with story.phase(
+    with story.track_phase(
         "agent",
         "An agent at the institute works with its own key, under a credential delegated by an operator",
     ):
-        inside = as_agent(stage, "make_events_by_ecog", "drafts/events_by_ecog")
-        require_made(inside, "drafts/events_by_ecog")
-        metadata = inside.made["drafts/events_by_ecog"]
-        asked = stage.record(cast.institute, metadata["comity/intent"])["body"]
-        link = stage.record(cast.institute, asked["credential"])
-        delegator = stage.record(cast.institute, link["header"]["authority"])["body"]["subject"]
-        makes = [pattern for pattern in link["body"]["assets"] if not get_extract_source(pattern)]
-        story.say(
-            f"{asked['requester']} requests drafts/events_by_ecog, a count of deaths ->"
-            f" {metadata['comity/outcome']}. {delegator} delegated {', '.join(makes)} to this agent."
+        permitted_run = run_job_as_agent(stage, "make_events_by_ecog", "drafts/events_by_ecog")
+        require_materialized(permitted_run, "drafts/events_by_ecog")
+        metadata = permitted_run.made["drafts/events_by_ecog"]
+        intent_body = stage.fetch_record(cast.institute, metadata["comity/intent"])["body"]
+        credential = stage.fetch_record(cast.institute, intent_body["credential"])
+        delegator = stage.fetch_record(cast.institute, credential["header"]["authority"])["body"]["subject"]
+        writable_assets = [
+            pattern for pattern in credential["body"]["assets"] if not get_extract_source(pattern)
+        ]
+        story.print_message(
+            f"{intent_body['requester']} requests drafts/events_by_ecog, a count of deaths ->"
+            f" {metadata['comity/outcome']}. {delegator} delegated {', '.join(writable_assets)} to this agent."
         )
-        story.claim(
+        story.record_check(
             "agent_admitted",
             {
-                "the agent is the requester": asked["requester"] == cast.agent.spiffe,
-                "the agent used its own key": link["body"]["key"]["value"]
+                "the agent is the requester": intent_body["requester"] == cast.agent.spiffe,
+                "the agent used its own key": credential["body"]["key"]["value"]
                 == load_public_key(cast.agent.public).value.hex(),
                 "the operator delegated the credential": delegator == cast.operator.spiffe,
             },
             records={
-                "credential": asked["credential"],
-                "delegation": link["header"]["authority"],
-                **_ids("draft", metadata),
+                "credential": intent_body["credential"],
+                "delegation": credential["header"]["authority"],
+                **_get_prefixed_record_ids("draft", metadata),
             },
-            runs={"admitted": inside.id},
+            runs={"admitted": permitted_run.id},
         )
-        outside = as_agent(stage, "make_survival", "survival")
-        failure = outside.failure()
+        refused_run = run_job_as_agent(stage, "make_survival", "survival")
+        failure = refused_run.get_failure_metadata()
         causes = failure.get("comity/causes", [])
         bound: dict[str, Any] = next((c["parameters"] for c in causes if c["code"] == "credential_bound"), {})
-        intent = stage.intent(failure["comity/intent"])
-        story.say(
+        intent = stage.fetch_intent(failure["comity/intent"])
+        story.print_message(
             f"The same agent requests survival -> {failure.get('comity/outcome')}: {bound.get('wanted')} is"
             f" outside the {bound.get('bound')} that its credential allows."
         )
-        story.claim(
+        story.record_check(
             "agent_refused",
             {
                 "refused": failure.get("comity/outcome") == "refuse" and bool(intent["refusal"]),
-                "nothing was materialized": not outside.made,
+                "nothing was materialized": not refused_run.made,
                 "the agent is the requester": intent["requester"] == cast.agent.spiffe,
                 "the exceeded limit is reported": (bound.get("bound"), bound.get("wanted"))
                 == ("assets", f"{cast.institute.member}/survival"),
             },
             records={"intent": intent["intent"], "refusal": intent["refusal"]},
-            runs={"refused": outside.id},
+            runs={"refused": refused_run.id},
         )
 
 
-def as_agent(stage: Stage, job: str, asset: str) -> Run:
+def run_job_as_agent(stage: DemoState, job: str, asset: str) -> RunSummary:
     """A run that the agent asks for, with a launch ticket that it signs for this run with its own key."""
     run = str(uuid.uuid4())
-    return stage.make(job, run, COMITY_TICKET=str(stage.ticket(stage.cast.agent, job, asset, run=run)))
+    return stage.run_institute_job(
+        job, run, COMITY_TICKET=str(stage.issue_ticket(stage.cast.agent, job, asset, run=run))
+    )

@@ -7,21 +7,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from demo_main.lineage import Lineage, Made
+from demo_main.lineage import Lineage, LineageVersion
 from demo_main.patients import Fits
 
 SEXES: Final = {"sex=1": "men", "sex=2": "women"}
-COLOURS: Final = {"sex=1": "#1f5f8b", "sex=2": "#c2571a"}
-MODE_COLOURS: Final = {"execute": "#e3f1e3", "restrict": "#fdf0d5"}
+COLORS: Final = {"sex=1": "#1f5f8b", "sex=2": "#c2571a"}
+OUTCOME_COLORS: Final = {"execute": "#e3f1e3", "restrict": "#fdf0d5"}
 INK: Final = "#333333"
 _DPI: Final = 150
 _CARD_WIDTH: Final = 2.35
 """Width of the card for one actuation, in inches. Four cards side by side are readable on a page."""
 _GAP: Final = 0.35
 """Space between two columns, in inches: enough for an arrow."""
-_LINE: Final = 0.165
+_LINE_HEIGHT: Final = 0.165
 """Height of a line of text, in inches."""
-_TEXT: Final = 8.0
+_FONT_SIZE: Final = 8.0
 """Size of the text in points."""
 _LINE_CHARS: Final = 36
 """Characters that fit into one line of a card."""
@@ -29,7 +29,7 @@ _HEADING_CHARS: Final = 130
 """Characters that fit above three cards."""
 
 
-def _plot() -> Any:
+def _import_pyplot() -> Any:
     import matplotlib as mpl
 
     mpl.use("Agg")
@@ -40,20 +40,25 @@ def _plot() -> Any:
 
 def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
     """Draw the Kaplan-Meier curves that the pipeline made, and on top of them the curves that were fitted directly."""
-    plt = _plot()
+    plt = _import_pyplot()
     figure, axes = plt.subplots(figsize=(7.2, 4.4), layout="constrained")
     for sex, name in SEXES.items():
         axes.step(
-            *_points(fits, sex),
+            *_get_curve_points(fits, sex),
             where="post",
-            color=COLOURS[sex],
+            color=COLORS[sex],
             linewidth=2.2,
             label=f"{name}, with Comity",
         )
     for sex in SEXES:
         label = "both, without Comity" if sex == next(iter(SEXES)) else None
         axes.step(
-            *_points(direct, sex), where="post", color="black", linewidth=1.0, linestyle=":", label=label
+            *_get_curve_points(direct, sex),
+            where="post",
+            color="black",
+            linewidth=1.0,
+            linestyle=":",
+            label=label,
         )
     axes.set_xlabel("days")
     axes.set_ylabel("survival probability")
@@ -66,7 +71,7 @@ def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
     plt.close(figure)
 
 
-def _points(fits: Fits, sex: str) -> tuple[list[float], list[float]]:
+def _get_curve_points(fits: Fits, sex: str) -> tuple[list[float], list[float]]:
     """The steps of one curve: times, and the share alive from then on."""
     points = sorted(
         (time, value) for (what, of, time), value in fits.items() if (what, of) == ("survival", sex)
@@ -80,16 +85,16 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
     Args:
         names: the members' names for people.
     """
-    plt = _plot()
-    places = _places(lineage)
-    texts = {version.id: _lines(version, names) for version in lineage.made}
-    heights = {key: (len(lines) + 2.5) * _LINE for key, lines in texts.items()}
+    plt = _import_pyplot()
+    positions = _compute_card_positions(lineage)
+    texts = {version.id: _format_card_lines(version, names) for version in lineage.made}
+    heights = {key: (len(lines) + 2.5) * _LINE_HEIGHT for key, lines in texts.items()}
     tallest = max(heights.values())
-    columns = 1 + max(column for column, _ in places.values())
-    rows = 1 + max(row for _, row in places.values())
-    step = (_CARD_WIDTH + _GAP, tallest + 2.2 * _LINE)
-    heading = _heading(lineage)
-    top = (len(heading) + 1.2) * _LINE
+    columns = 1 + max(column for column, _ in positions.values())
+    rows = 1 + max(row for _, row in positions.values())
+    step = (_CARD_WIDTH + _GAP, tallest + 2.2 * _LINE_HEIGHT)
+    heading = _format_heading(lineage)
+    top = (len(heading) + 1.2) * _LINE_HEIGHT
     width, height = columns * step[0] - _GAP + 0.3, top + rows * step[1] + 0.1
     figure = plt.figure(figsize=(width, height))
     axes = figure.add_axes((0, 0, 1, 1))
@@ -99,29 +104,36 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
     # Cards of one row have their middles side by side, so that arrows between them are level.
     middles = {
         key: (0.15 + column * step[0], -top - row * step[1] - tallest / 2)
-        for key, (column, row) in places.items()
+        for key, (column, row) in positions.items()
     }
-    for actuation in lineage.made:
-        for source in actuation.inputs:
-            _draw_arrow(axes, middles[source], middles[actuation.id])
-    for actuation in lineage.made:
-        _draw_card(axes, actuation, texts[actuation.id], names, middles[actuation.id], heights[actuation.id])
+    for materialization in lineage.made:
+        for source in materialization.inputs:
+            _draw_arrow(axes, middles[source], middles[materialization.id])
+    for materialization in lineage.made:
+        _draw_card(
+            axes,
+            materialization,
+            texts[materialization.id],
+            names,
+            middles[materialization.id],
+            heights[materialization.id],
+        )
     for index, line in enumerate(heading):
-        axes.text(0.15, -(index + 1) * _LINE, line, fontsize=_TEXT, color=INK, va="center")
+        axes.text(0.15, -(index + 1) * _LINE_HEIGHT, line, fontsize=_FONT_SIZE, color=INK, va="center")
     for path in paths:
         figure.savefig(path, dpi=_DPI)
     plt.close(figure)
 
 
-def _heading(lineage: Lineage) -> list[str]:
+def _format_heading(lineage: Lineage) -> list[str]:
     """The text above the picture: what the picture shows, and what it is made from."""
     kinds = ", ".join(f"{kind.replace('_', ' ')} {count}" for kind, count in lineage.kinds.items())
     legend = "Lineage and votes for each asset. Green: fully permitted. Yellow: permitted with restrictions."
-    from_what = f"Based on the bundle's {lineage.records} records: {kinds}."
-    return [legend, *textwrap.wrap(from_what, _HEADING_CHARS)]
+    source_note = f"Based on the bundle's {lineage.records} records: {kinds}."
+    return [legend, *textwrap.wrap(source_note, _HEADING_CHARS)]
 
 
-def _lines(version: Made, names: Mapping[str, str]) -> list[str]:
+def _format_card_lines(version: LineageVersion, names: Mapping[str, str]) -> list[str]:
     """The text on the card of one actuation, in lines that fit."""
     facts = [f"{version.mode}: {version.rows} rows, {len(version.columns)} columns"]
     facts += list(version.obligations)
@@ -133,25 +145,25 @@ def _lines(version: Made, names: Mapping[str, str]) -> list[str]:
     ):
         if members:
             # Names are not broken in two.
-            listed = ", ".join(names.get(m, m).replace(" ", "\N{NO-BREAK SPACE}") for m in members)
-            facts.append(f"{what} {listed}")
+            member_list = ", ".join(names.get(m, m).replace(" ", "\N{NO-BREAK SPACE}") for m in members)
+            facts.append(f"{what} {member_list}")
     return [line for fact in facts for line in textwrap.wrap(fact, _LINE_CHARS, subsequent_indent="   ")]
 
 
-def _places(lineage: Lineage) -> dict[str, tuple[int, float]]:
+def _compute_card_positions(lineage: Lineage) -> dict[str, tuple[int, float]]:
     """A column for each generation, and rows so that each card is at the middle height of its inputs."""
     columns: dict[str, int] = {}
     for version in lineage.made:
         columns[version.id] = 1 + max((columns[i] for i in version.inputs), default=-1)
-    places: dict[str, tuple[int, float]] = {}
+    positions: dict[str, tuple[int, float]] = {}
     first = [version for version in lineage.made if columns[version.id] == 0]
     for row, version in enumerate(first):
-        places[version.id] = (0, float(row))
+        positions[version.id] = (0, float(row))
     for version in lineage.made:
         if version.inputs:
-            rows = [places[i][1] for i in version.inputs]
-            places[version.id] = (columns[version.id], sum(rows) / len(rows))
-    return places
+            rows = [positions[i][1] for i in version.inputs]
+            positions[version.id] = (columns[version.id], sum(rows) / len(rows))
+    return positions
 
 
 def _draw_arrow(axes: Any, source: tuple[float, float], target: tuple[float, float]) -> None:
@@ -164,7 +176,7 @@ def _draw_arrow(axes: Any, source: tuple[float, float], target: tuple[float, flo
 
 def _draw_card(
     axes: Any,
-    version: Made,
+    version: LineageVersion,
     lines: list[str],
     names: Mapping[str, str],
     middle: tuple[float, float],
@@ -180,16 +192,28 @@ def _draw_card(
             _CARD_WIDTH,
             height,
             boxstyle="round,pad=0,rounding_size=0.06",
-            facecolor=MODE_COLOURS[version.mode],
+            facecolor=OUTCOME_COLORS[version.mode],
             edgecolor=INK,
             linewidth=1.0,
         )
     )
     x, right, top = corner[0] + 0.08, corner[0] + _CARD_WIDTH - 0.08, corner[1] + height
-    axes.text(x, top - 1.1 * _LINE, version.name, fontsize=_TEXT + 3, weight="bold", color=INK, va="center")
-    who = names.get(version.member, version.member)
-    axes.text(right, top - 1.1 * _LINE, who, fontsize=_TEXT, color=INK, va="center", ha="right")
+    axes.text(
+        x,
+        top - 1.1 * _LINE_HEIGHT,
+        version.name,
+        fontsize=_FONT_SIZE + 3,
+        weight="bold",
+        color=INK,
+        va="center",
+    )
+    member_title = names.get(version.member, version.member)
+    axes.text(
+        right, top - 1.1 * _LINE_HEIGHT, member_title, fontsize=_FONT_SIZE, color=INK, va="center", ha="right"
+    )
     for index, line in enumerate(lines):
-        axes.text(x, top - (2.5 + index) * _LINE, line, fontsize=_TEXT, color=INK, va="center")
-    below = f"record {version.id[:16]}"
-    axes.text(x, corner[1] - 0.7 * _LINE, below, fontsize=_TEXT - 1, color="#777777", va="center")
+        axes.text(x, top - (2.5 + index) * _LINE_HEIGHT, line, fontsize=_FONT_SIZE, color=INK, va="center")
+    caption = f"record {version.id[:16]}"
+    axes.text(
+        x, corner[1] - 0.7 * _LINE_HEIGHT, caption, fontsize=_FONT_SIZE - 1, color="#777777", va="center"
+    )

@@ -17,17 +17,22 @@ from typing import Final
 import pandas as pd
 
 import comity
-from demo_main.accounts import Account, may_read, may_write
-from demo_main.orchestrators import governed_instance
-from demo_main.organizations import Cast, Organization
-from demo_main.patients import NORTH, SOUTH, all_patients, clinic_patients
-from demo_main.processes import DemoError, Finished, Supervisor
+from demo_main.accounts import Account, can_read, can_write
+from demo_main.orchestrators import build_dagster_yaml
+from demo_main.organizations import Organization, Participants
+from demo_main.patients import (
+    NORTH_INSTITUTIONS,
+    SOUTH_INSTITUTIONS,
+    load_all_patients,
+    select_clinic_patients,
+)
+from demo_main.processes import DemoError, ProcessResult, Supervisor
 
 SITE: Final = Path(__file__).with_name("site")
 PACKAGE: Final = Path(comity.__file__).parent
-WARM_S: Final = 300.0
+WARMUP_TIMEOUT_S: Final = 300.0
 """Longest time for the first import of all modules after an installation, which also writes byte code."""
-_COMPILED: Final = (
+_BYTECODE_SAMPLES: Final = (
     ("alembic", "command.py"),
     ("dagster", "_core/execution/api.py"),
     ("libp2p", "__init__.py"),
@@ -38,34 +43,36 @@ _COMPILED: Final = (
 """Files whose byte code is checked: one file of each package that takes long to compile."""
 
 
-def prepare(cast: Cast, supervisor: Supervisor) -> None:
+def prepare_folders_and_bytecode(cast: Participants, supervisor: Supervisor) -> None:
     """Make the homes, and write missing byte code."""
     with ThreadPoolExecutor(2) as pool:
         # If all organizations are this user, their programs write byte code themselves.
         separate = cast.north.account.uid is not None
-        missing = separate and not _byte_code_is_there()
+        missing = separate and not _has_readable_bytecode()
         if separate:
             # Compile each folder separately: compileall follows no links, and the repository has links for these.
             for folder in (*PACKAGE.iterdir(), SITE.parent):
                 if folder.is_dir():
                     compileall.compile_dir(folder, quiet=2)
-        warmed = [pool.submit(_warm, supervisor)] if missing else []
+        warmups = [pool.submit(_warm_bytecode_cache, supervisor)] if missing else []
         # The first command imports everything for all others, and writes byte code.
-        warmed.append(pool.submit(supervisor.run, ["comity", "--version"], Account(), {}, Path("/"), WARM_S))
+        warmups.append(
+            pool.submit(supervisor.run, ["comity", "--version"], Account(), {}, Path("/"), WARMUP_TIMEOUT_S)
+        )
         cast.exchange.mkdir(mode=0o755)
         cast.exchange.chmod(0o755)
         for organization in cast.organizations:
-            _make_home(organization, cast.exchange)
+            _create_organization_folder(organization, cast.exchange)
         for subject in cast.subjects:
-            subject.account.folder(subject.place)
-        for future in warmed:
-            if (done := future.result()).status != 0:
-                raise DemoError(f"The demo's programs failed to start:\n{done.errors}")
+            subject.account.create_folder(subject.place)
+        for future in warmups:
+            if (result := future.result()).status != 0:
+                raise DemoError(f"The demo's programs failed to start:\n{result.errors}")
 
 
-def _byte_code_is_there() -> bool:
+def _has_readable_bytecode() -> bool:
     """Whether the slow packages were compiled before, and everybody may read their byte code."""
-    for package, file in _COMPILED:
+    for package, file in _BYTECODE_SAMPLES:
         spec = importlib.util.find_spec(package)
         if spec is None or spec.origin is None:
             return False
@@ -75,59 +82,59 @@ def _byte_code_is_there() -> bool:
     return True
 
 
-def _make_home(organization: Organization, exchange: Path) -> None:
+def _create_organization_folder(organization: Organization, exchange: Path) -> None:
     account = organization.account
-    account.folder(organization.place)
-    account.folder(organization.logs)
+    account.create_folder(organization.place)
+    account.create_folder(organization.logs)
     # Only the owner can write here, and everybody can read.
-    account.folder(exchange / organization.member, 0o755)
+    account.create_folder(exchange / organization.member, 0o755)
     if organization.project:
-        account.folder(organization.dagster_home)
-        account.file(organization.dagster_home / "dagster.yaml", governed_instance(organization))
-        project = account.folder(organization.project_folder)
+        account.create_folder(organization.dagster_home)
+        account.write_file(organization.dagster_home / "dagster.yaml", build_dagster_yaml(organization))
+        project = account.create_folder(organization.project_folder)
         site = SITE / organization.project
         for source in sorted(site.rglob("*")):
-            place = project / source.relative_to(site)
+            target = project / source.relative_to(site)
             if source.is_dir():
-                account.folder(place)
+                account.create_folder(target)
             else:
-                account.file(place, source.read_bytes())
+                account.write_file(target, source.read_bytes())
 
 
-def _warm(supervisor: Supervisor) -> Finished:
+def _warm_bytecode_cache(supervisor: Supervisor) -> ProcessResult:
     return supervisor.run(
         [sys.executable, "-P", "-m", "demo_main.warming"],
         Account(),
         # Write byte code whatever the environment says, because that is the purpose of this program.
         {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONDONTWRITEBYTECODE": ""},
         Path("/"),
-        WARM_S,
+        WARMUP_TIMEOUT_S,
     )
 
 
-def load_patients(cast: Cast) -> pd.DataFrame:
+def load_patients(cast: Participants) -> pd.DataFrame:
     """Load all patients of the study, and write each clinic's own registry into its home."""
-    patients = all_patients()
-    for organization, institutions in ((cast.north, NORTH), (cast.south, SOUTH)):
-        registry = organization.account.folder(organization.place / "registry")
-        rows = clinic_patients(patients, institutions)
-        organization.account.file(registry / "patients.csv", rows.to_csv(index=False).encode())
+    patients = load_all_patients()
+    for organization, institutions in ((cast.north, NORTH_INSTITUTIONS), (cast.south, SOUTH_INSTITUTIONS)):
+        registry = organization.account.create_folder(organization.place / "registry")
+        rows = select_clinic_patients(patients, institutions)
+        organization.account.write_file(registry / "patients.csv", rows.to_csv(index=False).encode())
     return patients
 
 
-def intrusions(cast: Cast) -> tuple[int, list[str]]:
+def check_folder_isolation(cast: Participants) -> tuple[int, list[str]]:
     """Try to read every other organization's home, and to write into its part of the exchange.
 
     Returns the number of attempts, and the attempts that succeeded.
     """
-    tried, breaches = 0, []
-    for one in cast.organizations:
+    attempts, breaches = 0, []
+    for organization in cast.organizations:
         for other in cast.organizations:
-            if one is other:
+            if organization is other:
                 continue
-            tried += 2
-            if may_read(one.account, other.place):
-                breaches.append(f"{one.title} can read the directory of {other.title}")
-            if may_write(one.account, cast.exchange / other.member):
-                breaches.append(f"{one.title} can write to the shared directory of {other.title}")
-    return tried, breaches
+            attempts += 2
+            if can_read(organization.account, other.place):
+                breaches.append(f"{organization.title} can read the directory of {other.title}")
+            if can_write(organization.account, cast.exchange / other.member):
+                breaches.append(f"{organization.title} can write to the shared directory of {other.title}")
+    return attempts, breaches

@@ -27,7 +27,7 @@ class DemoError(ComityError):
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class ProcessResult:
     """A program that has ended."""
 
     status: int
@@ -46,14 +46,14 @@ class Supervisor:
 
     def run(
         self, argv: Sequence[str], account: Account, env: Mapping[str, str], cwd: Path, timeout_s: float
-    ) -> Finished:
+    ) -> ProcessResult:
         """Run a program to its end. `comity` alone is forked from a process that has imported it, which saves a second.
 
         Raises:
             DemoError: the program does not end in time, or the demo is ending.
         """
-        with self._starting():
-            process = _begin(argv, account, env, cwd)
+        with self._guard_process_start():
+            process = _spawn_process(argv, account, env, cwd)
             self._programs.add(process)
         try:
             output, errors = process.communicate(timeout=timeout_s)
@@ -65,7 +65,7 @@ class Supervisor:
             process.communicate()
             with self._lock:
                 self._programs.discard(process)
-        return Finished(process.returncode, output, errors)
+        return ProcessResult(process.returncode, output, errors)
 
     def start(
         self,
@@ -85,9 +85,11 @@ class Supervisor:
         Raises:
             DemoError: the demo is ending.
         """
-        with self._starting():
-            account.file(log, b"")
-            child = start_process(name, argv, log, env, cwd=cwd, umask=UMASK, **account.identity(), **more)
+        with self._guard_process_start():
+            account.write_file(log, b"")
+            child = start_process(
+                name, argv, log, env, cwd=cwd, umask=UMASK, **account.get_subprocess_options(), **more
+            )
             self._children.append(child)
         return child
 
@@ -96,13 +98,13 @@ class Supervisor:
         child.wait_or_kill(deadline=0)
         self._children.remove(child)
 
-    def end(self, children: Sequence[ChildProcess]) -> None:
+    def stop(self, children: Sequence[ChildProcess]) -> None:
         """End processes in order."""
         stop_processes(children)
         # Not before: Ctrl-C may have interrupted this, and then `stop_all` does it again.
         self._children = [child for child in self._children if child not in children]
 
-    def end_all(self) -> None:
+    def stop_all(self) -> None:
         """End every process. Nothing can be started after that."""
         with self._lock:
             self._ended = True
@@ -111,17 +113,17 @@ class Supervisor:
             signal_process_group(process.pid, signal.SIGKILL)
         for process in programs:
             process.wait()
-        self.end(self._children)
+        self.stop(self._children)
 
     @contextmanager
-    def _starting(self) -> Generator[None, None, None]:
+    def _guard_process_start(self) -> Generator[None, None, None]:
         with defer_interrupts(), self._lock:
             if self._ended:
                 raise DemoError("The demo is shutting down.")
             yield
 
 
-def _begin(
+def _spawn_process(
     argv: Sequence[str], account: Account, env: Mapping[str, str], cwd: Path
 ) -> subprocess.Popen[str] | ComityProcess:
     if argv[0] == "comity":
@@ -147,5 +149,5 @@ def _begin(
         errors="replace",
         start_new_session=True,
         umask=UMASK,
-        **account.identity(),
+        **account.get_subprocess_options(),
     )

@@ -13,11 +13,11 @@ from comity.node.dev.processes import ChildProcess
 from demo_main.organizations import Organization
 from demo_main.processes import DemoError, Supervisor
 
-READY_S: Final = 120.0
+READY_TIMEOUT_S: Final = 120.0
 """Importing Dagster, on a slow machine with everything else going on."""
-RUN_S: Final = 120.0
+RUN_TIMEOUT_S: Final = 120.0
 """One run, waiting for its decision included."""
-PRELOADED: Final = (
+PRELOADED_MODULES: Final = (
     "alembic.command",
     "comity.dagster_bridge.io_managers.files_io_manager",
     "comity.steps.tables.arrow",
@@ -28,13 +28,13 @@ PRELOADED: Final = (
     "upath.core",
 )
 """Modules that every run uses. Each run imports other modules again, after the fork."""
-WITH_FITS: Final = (*PRELOADED, "lifelines")
-WITHOUT_THREADS: Final = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
+PRELOADED_WITH_LIFELINES: Final = (*PRELOADED_MODULES, "lifelines")
+SINGLE_THREAD_ENV: Final = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 """A worker forks for every run, which is safe only without threads. numpy, scipy and Arrow would each start one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunSummary:
     """A run, as its event log describes it.
 
     `made` maps assets to the metadata of their materialization, `failed` steps to description, metadata and
@@ -54,20 +54,20 @@ class Run:
     def succeeded(self) -> bool:
         return self.status == "SUCCESS"
 
-    def failure(self) -> Mapping[str, Any]:
+    def get_failure_metadata(self) -> Mapping[str, Any]:
         """The metadata of the step that failed. Empty if none did."""
         return next((step["metadata"] for step in self.failed.values()), {})
 
-    def description(self) -> str:
+    def get_failure_description(self) -> str:
         """Why a step failed, in Dagster's words."""
         return next((str(step["description"]) for step in self.failed.values()), "")
 
-    def codes(self, key: str) -> list[str]:
+    def list_reason_codes(self, key: str) -> list[str]:
         """The codes of the causes (`comity/causes`) or needs (`comity/needs`) of the failure."""
-        return [str(term["code"]) for term in self.failure().get(key, [])]
+        return [str(reason["code"]) for reason in self.get_failure_metadata().get(key, [])]
 
 
-def environment_of(
+def build_organization_environment(
     organization: Organization, exchange: Path, more: Mapping[str, str] | None = None
 ) -> dict[str, str]:
     """The environment of an organization's programs. Nothing comes from the user who started the demo."""
@@ -85,33 +85,33 @@ def environment_of(
     }
 
 
-WORKER: Final = "dagster"
+WORKER_NAME: Final = "dagster"
 """The name of the token with which the institute's runs reach their node."""
 
 
-def dagster_environment(organization: Organization, exchange: Path) -> dict[str, str]:
+def build_dagster_environment(organization: Organization, exchange: Path) -> dict[str, str]:
     """The environment of an organization's Dagster, with the variables in the files `*.env` of its folder."""
-    environment = environment_of(organization, exchange)
+    environment = build_organization_environment(organization, exchange)
     if organization.has_worker:
         del environment["COMITY_HOME"]
     for file in sorted(organization.place.glob("*.env")):
-        environment |= variables_in(file)
+        environment |= read_env_file(file)
     return environment
 
 
-def variables_in(file: Path) -> dict[str, str]:
+def read_env_file(file: Path) -> dict[str, str]:
     """The variables in a file with a line for each. Lines that begin with # are comments."""
     lines = [line for line in file.read_text().splitlines() if not line.startswith("#")]
     return dict(line.split("=", 1) for line in lines)
 
 
-class Worker:
+class DagsterWorker:
     """One organization's Dagster, in a process of its own (`dagster_worker`)."""
 
     def __init__(self, supervisor: Supervisor, organization: Organization, exchange: Path) -> None:
         self.organization = organization
         self._exchange = exchange
-        modules = WITH_FITS if organization.project == "institute" else PRELOADED
+        modules = PRELOADED_WITH_LIFELINES if organization.project == "institute" else PRELOADED_MODULES
         self._running: ChildProcess = supervisor.start(
             f"Dagster at {organization.title}",
             [
@@ -123,7 +123,7 @@ class Worker:
                 *modules,
             ],
             organization.account,
-            dagster_environment(organization, exchange) | WITHOUT_THREADS,
+            build_dagster_environment(organization, exchange) | SINGLE_THREAD_ENV,
             organization.place,
             organization.logs / "dagster.log",
             speaks=True,
@@ -135,23 +135,25 @@ class Worker:
         Raises:
             DemoError: it does not come up.
         """
-        return float(json.loads(self._running.read_line(READY_S))["import_dagster_cpu_s"])
+        return float(json.loads(self._running.read_line(READY_TIMEOUT_S))["import_dagster_cpu_s"])
 
-    def run(self, job: str, env: Mapping[str, str] | None = None, run: str | None = None) -> Run:
+    def run_job(self, job: str, env: Mapping[str, str] | None = None, run: str | None = None) -> RunSummary:
         """Make a run, and read its event log.
 
         Args:
             run: the id for the run. Without it, the run gets a new id.
         """
         # The process is older than the node, and so than its token.
-        variables = dagster_environment(self.organization, self._exchange) | WITHOUT_THREADS | dict(env or {})
-        return _run_of(self._ask({"do": "run", "job": job, "env": variables, "run": run}))
+        variables = (
+            build_dagster_environment(self.organization, self._exchange) | SINGLE_THREAD_ENV | dict(env or {})
+        )
+        return _parse_run_summary(self._send_request({"do": "run", "job": job, "env": variables, "run": run}))
 
-    def read(self, job: str) -> Run:
+    def read_latest_run(self, job: str) -> RunSummary:
         """Read the newest run of a job."""
-        return _run_of(self._ask({"do": "read", "job": job}))
+        return _parse_run_summary(self._send_request({"do": "read", "job": job}))
 
-    def wait(self, job: str, *statuses: str, hold: str = "") -> Run:
+    def wait_for_run(self, job: str, *statuses: str, hold: str = "") -> RunSummary:
         """Wait until the newest run of a job has one of these statuses, and read it.
 
         Args:
@@ -160,18 +162,20 @@ class Worker:
         Raises:
             DemoError: it has not in time.
         """
-        return _run_of(self._ask({"do": "wait", "job": job, "statuses": statuses, "hold": hold}))
+        return _parse_run_summary(
+            self._send_request({"do": "wait", "job": job, "statuses": statuses, "hold": hold})
+        )
 
-    def _ask(self, request: Mapping[str, Any]) -> Any:
+    def _send_request(self, request: Mapping[str, Any]) -> Any:
         self._running.write_line(json.dumps(request))
-        answer = json.loads(self._running.read_line(RUN_S))
-        if isinstance(answer, dict) and "error" in answer:
-            raise DemoError(f"{self._running.name}: {answer['error']}{self._running.format_log_tail()}")
-        return answer
+        response = json.loads(self._running.read_line(RUN_TIMEOUT_S))
+        if isinstance(response, dict) and "error" in response:
+            raise DemoError(f"{self._running.name}: {response['error']}{self._running.format_log_tail()}")
+        return response
 
 
-def _run_of(answer: Mapping[str, Any]) -> Run:
-    return Run(
+def _parse_run_summary(answer: Mapping[str, Any]) -> RunSummary:
+    return RunSummary(
         answer["run"],
         answer["job"],
         answer["status"],

@@ -10,20 +10,20 @@ from typing import Any
 import pandas as pd
 
 from comity.node.client import NodeUnreachableError
-from demo_main.commands import Commands
-from demo_main.nodes import Node
+from demo_main.commands import CommandRunner
+from demo_main.nodes import NodeProcess
 from demo_main.object_store import ObjectStore
 from demo_main.officer import OfficersBrowser
-from demo_main.orchestrators import Orchestrator
-from demo_main.organizations import Cast, Organization, Subject
+from demo_main.orchestrators import DagsterService
+from demo_main.organizations import Organization, Participants, Subject
 from demo_main.patients import Fits
 from demo_main.processes import Supervisor
-from demo_main.runs import Run, Worker
-from demo_main.story import Story
+from demo_main.runs import DagsterWorker, RunSummary
+from demo_main.story import DemoReporter
 
 
 @dataclass(slots=True)
-class Stage:
+class DemoState:
     """The running demo.
 
     Attributes:
@@ -46,16 +46,16 @@ class Stage:
         direct, fits: the estimates made without Comity, and through it.
     """
 
-    cast: Cast
-    story: Story
+    cast: Participants
+    story: DemoReporter
     supervisor: Supervisor
-    commands: Commands
-    nodes: dict[str, Node]
-    workers: dict[str, Worker]
+    commands: CommandRunner
+    nodes: dict[str, NodeProcess]
+    workers: dict[str, DagsterWorker]
     patients: pd.DataFrame
     results: Path
     store: ObjectStore = field(default_factory=ObjectStore)
-    services: dict[str, Orchestrator] = field(default_factory=dict[str, Orchestrator])
+    services: dict[str, DagsterService] = field(default_factory=dict[str, DagsterService])
     browser: OfficersBrowser | None = None
     decisions: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
     credentials: dict[str, str] = field(default_factory=dict[str, str])
@@ -67,27 +67,27 @@ class Stage:
     outcomes: str = ""
     survival: str = ""
     revocation: str = ""
-    dismissed: Node | None = None
+    dismissed: NodeProcess | None = None
     held: str = ""
     drawn: Future[None] = field(default_factory=Future[None])
     import_dagster_cpu_s: float = 0.0
     direct: Fits = field(default_factory=dict[tuple[str, str, float], float])
     fits: Fits = field(default_factory=dict[tuple[str, str, float], float])
 
-    def node(self, organization: Organization) -> Node:
+    def get_node(self, organization: Organization) -> NodeProcess:
         return self.nodes[organization.name]
 
-    def worker(self, organization: Organization) -> Worker:
+    def get_worker(self, organization: Organization) -> DagsterWorker:
         return self.workers[organization.name]
 
-    def comity(self, organization: Organization, *arguments: str | Path) -> Any:
+    def run_comity(self, organization: Organization, *arguments: str | Path) -> Any:
         """Run a command as an organization, in its own folder."""
-        return self.commands.comity(organization.account, organization.place, *arguments)
+        return self.commands.run_comity(organization.account, organization.place, *arguments)
 
-    def service(self, organization: Organization) -> Orchestrator:
+    def get_service(self, organization: Organization) -> DagsterService:
         return self.services[organization.name]
 
-    def ticket(self, who: Subject, job: str, *assets: str, run: str = "") -> Path:
+    def issue_ticket(self, who: Subject, job: str, *assets: str, run: str = "") -> Path:
         """A launch ticket that a person or the agent signs with an own key, handed to the organization.
 
         Args:
@@ -95,58 +95,62 @@ class Stage:
         """
         name = f"{run or job}.ticket"
         credential = self.credentials[who.path]
-        held = who.place / "agent.credential"
-        self.commands.comity(
+        credential_file = who.place / "agent.credential"
+        self.commands.run_comity(
             who.account,
             who.place,
             *("ticket", "--key", who.key, "--job", job, "--out", who.place / name, "--force"),
-            *(("--credential", held) if held.exists() else ("--credential", credential)),
-            *(() if held.exists() else ("--home", who.organization.home)),
+            *(
+                ("--credential", credential_file)
+                if credential_file.exists()
+                else ("--credential", credential)
+            ),
+            *(() if credential_file.exists() else ("--home", who.organization.home)),
             *(part for asset in assets for part in ("--asset", f"{who.organization.member}/{asset}")),
             *(("--run", run) if run else ()),
         )
         organization = who.organization
-        return organization.account.file(organization.place / name, (who.place / name).read_bytes())
+        return organization.account.write_file(organization.place / name, (who.place / name).read_bytes())
 
-    def make(self, job: str, run: str | None = None, **env: str) -> Run:
+    def run_institute_job(self, job: str, run: str | None = None, **env: str) -> RunSummary:
         """Do a run of the institute."""
-        return self.worker(self.cast.institute).run(job, env, run)
+        return self.get_worker(self.cast.institute).run_job(job, env, run)
 
-    def withheld(self, organization: Organization) -> list[dict[str, Any]]:
+    def list_withheld_data(self, organization: Organization) -> list[dict[str, Any]]:
         """The data that obligations withheld, as the organization's own node lists it."""
-        versions: list[dict[str, Any]] = self.comity(organization, "withheld", "--home", organization.home)[
-            "withheld"
-        ]
+        versions: list[dict[str, Any]] = self.run_comity(
+            organization, "withheld", "--home", organization.home
+        )["withheld"]
         return versions
 
-    def requester(self, organization: Organization, run: Run) -> str:
+    def find_requester(self, organization: Organization, run: RunSummary) -> str:
         """The id of the subject that requested a run's results, from the intents that the run names."""
-        named = {metadata["comity/intent"] for metadata in run.made.values()}
-        in_any = self.node(organization).client().with_coalition("")
-        (who,) = {in_any.get_record(intent)["body"]["requester"] for intent in named}
-        return str(who)
+        intent_ids = {metadata["comity/intent"] for metadata in run.made.values()}
+        client = self.get_node(organization).create_client().with_coalition("")
+        (requester,) = {client.get_record(intent)["body"]["requester"] for intent in intent_ids}
+        return str(requester)
 
-    def record(self, organization: Organization, record: str) -> dict[str, Any]:
+    def fetch_record(self, organization: Organization, record: str) -> dict[str, Any]:
         """A record, decoded, as an organization's node holds it."""
-        view: dict[str, Any] = self.node(organization).client().get_record(record)
+        view: dict[str, Any] = self.get_node(organization).create_client().get_record(record)
         return view
 
-    def intent(self, intent: str) -> dict[str, Any]:
+    def fetch_intent(self, intent: str) -> dict[str, Any]:
         """The standing of an intent of the institute, as its node reports it."""
-        view: dict[str, Any] = self.node(self.cast.institute).client().get_intent(intent)
+        view: dict[str, Any] = self.get_node(self.cast.institute).create_client().get_intent(intent)
         return view
 
-    def decision(self, organization: Organization, decision: str) -> dict[str, Any]:
+    def fetch_decision(self, organization: Organization, decision: str) -> dict[str, Any]:
         """A permit or refusal with its votes, as an organization's node holds it."""
-        view: dict[str, Any] = self.node(organization).client().get_decision(decision)
+        view: dict[str, Any] = self.get_node(organization).create_client().get_decision(decision)
         return view
 
-    def look_at_decisions(self) -> None:
+    def collect_decisions(self) -> None:
         """Remember every decision that the running nodes hold."""
         for node in self.nodes.values():
-            if node.up:
+            if node.is_running:
                 try:
-                    rows = node.client().list_decisions()
+                    rows = node.create_client().list_decisions()
                 except NodeUnreachableError:
                     continue
                 self.decisions.update({row["decision"]: row for row in rows})

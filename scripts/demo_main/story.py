@@ -12,7 +12,7 @@ from typing import Any, Final, TextIO
 
 WIDTH: Final = 110
 INDENT: Final = "          "
-CLAIMS: Final = (
+REQUIRED_CHECKS: Final = (
     "homes_private",
     "executed",
     "decided_at_home",
@@ -74,7 +74,7 @@ class Phase:
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class CheckEvidence:
     """The ids of the records and runs by which a claim was observed."""
 
     records: dict[str, str]
@@ -84,7 +84,7 @@ class Proof:
         return {"records": self.records, "runs": self.runs}
 
 
-class Story:
+class DemoReporter:
     """Prints what happens, and keeps the claims."""
 
     def __init__(self, out: TextIO = sys.stdout) -> None:
@@ -92,23 +92,23 @@ class Story:
         self._began = time.monotonic()
         self.phases: list[Phase] = []
         self.claims: dict[str, bool] = {}
-        self.proofs: dict[str, Proof] = {}
+        self.proofs: dict[str, CheckEvidence] = {}
 
     @property
     def seconds(self) -> float:
         return time.monotonic() - self._began
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every claim was observed."""
-        return not self.missing()
+        return not self.list_failed_checks()
 
-    def outcomes(self) -> dict[str, bool]:
+    def get_check_results(self) -> dict[str, bool]:
         """Whether each claim was observed."""
-        return dict.fromkeys(CLAIMS, False) | self.claims
+        return dict.fromkeys(REQUIRED_CHECKS, False) | self.claims
 
     @contextmanager
-    def phase(self, name: str, title: str) -> Generator[Phase]:
+    def track_phase(self, name: str, title: str) -> Generator[Phase]:
         """A part of the demo, from its heading to its end."""
         phase = Phase(name, title)
         self.phases.append(phase)
@@ -119,18 +119,18 @@ class Story:
         finally:
             phase.seconds = time.monotonic() - began
 
-    def show(self, command: str) -> None:
+    def print_command(self, command: str) -> None:
         """Print a command in one line, so that people can copy it."""
         print(f"{INDENT}    {command}", file=self._out, flush=True)
 
-    def say(self, text: str) -> None:
+    def print_message(self, text: str) -> None:
         """Print a sentence about what was just seen."""
         if self.phases:
             self.phases[-1].said.append(text)
         for line in textwrap.wrap(text, WIDTH - len(INDENT)):
             print(f"{INDENT}{line}", file=self._out, flush=True)
 
-    def claim(
+    def record_check(
         self,
         name: str,
         seen: Mapping[str, bool],
@@ -142,13 +142,15 @@ class Story:
 
         A claim that is stated several times holds if it held each time. Its proofs are merged.
         """
-        before = self.proofs.get(name, Proof({}, {}))
+        before = self.proofs.get(name, CheckEvidence({}, {}))
         self.claims[name] = self.claims.get(name, True) and all(seen.values())
-        self.proofs[name] = Proof({**before.records, **(records or {})}, {**before.runs, **(runs or {})})
-        unseen = [what for what, was_seen in seen.items() if not was_seen]
-        if unseen:
-            self.say(f"NOT OBSERVED: {name.replace('_', ' ')}: {'; '.join(unseen)}")
+        self.proofs[name] = CheckEvidence(
+            {**before.records, **(records or {})}, {**before.runs, **(runs or {})}
+        )
+        failed = [description for description, passed in seen.items() if not passed]
+        if failed:
+            self.print_message(f"NOT OBSERVED: {name.replace('_', ' ')}: {'; '.join(failed)}")
 
-    def missing(self) -> list[str]:
+    def list_failed_checks(self) -> list[str]:
         """The claims that were not observed."""
-        return [name for name, held in self.outcomes().items() if not held]
+        return [name for name, passed in self.get_check_results().items() if not passed]

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import pandas as pd
 
-_WITHOUT_GONE: Final = """
+_DELETE_AND_RENUMBER_SQL: Final = """
 DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE row IN gone);
 DELETE FROM subjects WHERE row IN gone;
 DELETE FROM records WHERE row IN gone;
@@ -50,7 +50,7 @@ class Tampering:
 
 
 @contextmanager
-def one_value_changed(path: Path, column: str) -> Generator[Tampering]:
+def temporarily_change_value(path: Path, column: str) -> Generator[Tampering]:
     """Change one value of a Parquet file, and restore the file at the end.
 
     The file keeps its owner, its mode and its sidecar.
@@ -63,8 +63,8 @@ def one_value_changed(path: Path, column: str) -> Generator[Tampering]:
     table.loc[row, column] = after
     try:
         table.to_parquet(path, index=False)
-        again = pd.read_parquet(path)
-        readable = again.equals(table) and not again.equals(pd.read_parquet(io.BytesIO(original)))
+        reloaded = pd.read_parquet(path)
+        readable = reloaded.equals(table) and not reloaded.equals(pd.read_parquet(io.BytesIO(original)))
         yield Tampering(path, column, row, before.item(), after.item(), readable)
     finally:
         path.write_bytes(original)
@@ -79,19 +79,19 @@ class Replay:
 
 
 @contextmanager
-def older_in_place(path: Path, older: bytes, sidecar: Path, beside: bytes) -> Generator[Replay]:
+def temporarily_restore_old_file(path: Path, older: bytes, sidecar: Path, beside: bytes) -> Generator[Replay]:
     """Put back an older file with its sidecar, and restore the newer ones at the end.
 
     Both keep their owner and mode.
     """
-    newest, vouching = path.read_bytes(), sidecar.read_bytes()
+    newest, newest_sidecar = path.read_bytes(), sidecar.read_bytes()
     try:
         path.write_bytes(older)
         sidecar.write_bytes(beside)
         yield Replay(path, older != newest)
     finally:
         path.write_bytes(newest)
-        sidecar.write_bytes(vouching)
+        sidecar.write_bytes(newest_sidecar)
 
 
 def copy_without_intent(home: Path, copy: Path, intent: bytes) -> None:
@@ -103,6 +103,6 @@ def copy_without_intent(home: Path, copy: Path, intent: bytes) -> None:
         with closing(sqlite3.connect(path)) as original, closing(sqlite3.connect(target)) as store:
             original.backup(store)
             if path.name.startswith("store"):
-                about = "SELECT row FROM subjects WHERE subject = :id UNION SELECT row FROM records WHERE id = :id"
-                store.execute(f"CREATE TEMP TABLE gone AS {about}", {"id": intent})
-                store.executescript(_WITHOUT_GONE)
+                rows_query = "SELECT row FROM subjects WHERE subject = :id UNION SELECT row FROM records WHERE id = :id"
+                store.execute(f"CREATE TEMP TABLE gone AS {rows_query}", {"id": intent})
+                store.executescript(_DELETE_AND_RENUMBER_SQL)

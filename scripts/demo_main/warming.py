@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-OF_DAGSTER: Final = ("comity.steps.tables.arrow", "lifelines")
+ASSET_MODULES: Final = ("comity.steps.tables.arrow", "lifelines")
 _DEFINITIONS: Final = """
 import dagster as dg
 
@@ -32,7 +32,7 @@ def warm_dagster(folder: Path) -> None:
     definitions.write_text(_DEFINITIONS, encoding="utf-8")
     (folder / "dagster.yaml").write_text("telemetry:\n  enabled: false\n", encoding="utf-8")
     os.environ["DAGSTER_HOME"] = str(folder)
-    for name in OF_DAGSTER:
+    for name in ASSET_MODULES:
         importlib.import_module(name)
     sys.argv = ["dagster", "job", "execute", "-f", str(definitions), "-d", str(folder), "-j", "make"]
     importlib.import_module("dagster._cli").main()

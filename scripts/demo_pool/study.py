@@ -22,12 +22,12 @@ from comity.node.dev.processes import (
     wait_until_node_ready,
 )
 from comity.node.node_dir.node_directory import NodeDirectory
-from demo_short.terminal import RUNNING, Folder, each_runs, require
+from demo_short.terminal import RUNNING, CommandFolder, require, run_concurrently
 
-WARDS: Final = (
+WARDS_SQL: Final = (
     "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) AS days FROM visits GROUP BY ALL"
 )
-_VISITS: Final = """
+_VISITS_SQL: Final = """
 SELECT $site || '-' || patient AS patient_id,
     CASE WHEN patient < $burns THEN 'burns'
         ELSE ['cardiology', 'oncology', 'surgery'][1 + (md5_number_lower($site || visit) % 3)::INT] END AS ward,
@@ -39,7 +39,7 @@ FROM (SELECT range AS visit, range // 2 AS patient FROM range($rows))
 """
 
 
-class Member(Folder):
+class Member(CommandFolder):
     """An organization with a node. `commands` are all that were typed in its folder."""
 
     def __init__(self, place: Path, name: str) -> None:
@@ -51,7 +51,7 @@ class Member(Folder):
         self.commands.append(command)
         return super().start(command, speaks=speaks)
 
-    def client(self, role: str = "bridge") -> NodeClient:
+    def create_client(self, role: str = "bridge") -> NodeClient:
         return NodeClient.from_directory(self.home.path, role).with_coalition("study")
 
     def write_visits(
@@ -62,7 +62,7 @@ class Member(Folder):
         path = str(self.path / file).replace("'", "''")
         with duckdb.connect() as database:
             database.execute("SET enable_progress_bar = false")
-            database.execute(f"COPY ({_VISITS}) TO '{path}'", values)
+            database.execute(f"COPY ({_VISITS_SQL}) TO '{path}'", values)
 
 
 class Study:
@@ -77,11 +77,11 @@ class Study:
     def roots(self) -> Path:
         return self.institute.home.list_coalitions()[-1].roots
 
-    def init(self) -> None:
+    def init_nodes(self) -> None:
         addresses = {self.institute: f"127.0.0.1:{find_free_ports(1)[0]}"} | dict.fromkeys(
             self.clinics, "none"
         )
-        each_runs(
+        run_concurrently(
             {
                 member: f"comity init {member.name} --closed --address {address}"
                 for member, address in addresses.items()
@@ -96,58 +96,58 @@ class Study:
             wait_until_node_ready(node)
 
     def stop(self) -> None:
-        _end(self.nodes)
+        _stop_processes(self.nodes)
 
-    def invite(self, options: str = "") -> str:
+    def create_coalition(self, options: str = "") -> str:
         """Found the coalition by one invitation. Returns the command, without the options that answer its prompts."""
         self.institute.write_visits("visits.csv", 1_000, 50)
         # People compare the fingerprint in a phone call.
         fingerprint = compute_founders_fingerprint(
             read_card(member.home.card).to_member_entry().to_member() for member in self.members
         )
-        answers = f"--fingerprint {fingerprint.hex()} --automation data-steward --json"
+        prompt_options = f"--fingerprint {fingerprint.hex()} --automation data-steward --json"
         members = " ".join(f"--member {clinic.name}" for clinic in self.clinics)
         command = f"comity coalition invite --name study --table visits.csv {members}"
-        inviting = self.institute.start(f"{command} {options} {answers}", speaks=True)
-        invited = json.loads(inviting.read_line(STARTUP_TIMEOUT_S))
-        require("codes" in invited, f"the invitation contains codes: {invited}")
-        each_runs(
+        invite_process = self.institute.start(f"{command} {options} {prompt_options}", speaks=True)
+        invitation = json.loads(invite_process.read_line(STARTUP_TIMEOUT_S))
+        require("codes" in invitation, f"the invitation contains codes: {invitation}")
+        run_concurrently(
             {
-                clinic: f"comity coalition join {invited['codes'][clinic.name]} {answers}"
+                clinic: f"comity coalition join {invitation['codes'][clinic.name]} {prompt_options}"
                 for clinic in self.clinics
             }
         )
-        inviting.output.read()
-        require(inviting.process.wait() == 0, "the invitation succeeds")
-        _end([inviting])
+        invite_process.output.read()
+        require(invite_process.process.wait() == 0, "the invitation succeeds")
+        _stop_processes([invite_process])
         return command
 
-    def await_votes(self) -> None:
-        def all_vote() -> bool:
-            states = (member.client("reader").get_status() for member in self.members)
+    def wait_until_voting(self) -> None:
+        def are_all_voting() -> bool:
+            states = (member.create_client("reader").get_status() for member in self.members)
             return all(state["votes"] and state["reachable"] == len(self.members) for state in states)
 
-        _await(all_vote, "all nodes are connected and voting")
+        _wait_until(are_all_voting, "all nodes are connected and voting")
 
-    def await_offers(self, table: str = "visits") -> None:
-        client = self.institute.client()
+    def wait_for_offers(self, table: str = "visits") -> None:
+        client = self.institute.create_client()
 
-        def has_all() -> bool:
+        def has_all_offers() -> bool:
             offers = {
                 offered.terms.name: offered.offers for offered in pool_client.list_offered_tables(client)
             }
             return len(offers[table]) == len(self.clinics)
 
-        _await(has_all, "the institute has received all offers")
+        _wait_until(has_all_offers, "the institute has received all offers")
 
 
-def _end(children: Sequence[ChildProcess]) -> None:
+def _stop_processes(children: Sequence[ChildProcess]) -> None:
     stop_processes(children)
     for child in children:
         RUNNING.remove(child)
 
 
-def _await(holds: Callable[[], bool], claim: str) -> None:
+def _wait_until(holds: Callable[[], bool], claim: str) -> None:
     deadline = time.monotonic() + STARTUP_TIMEOUT_S
     while not holds():
         require(time.monotonic() < deadline, claim)

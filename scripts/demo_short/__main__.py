@@ -18,14 +18,14 @@ from pyarrow.parquet import read_table
 from comity.node.dev.coalition_setup import find_free_ports
 from comity.node.dev.processes import stop_processes, wait_until_node_ready
 from comity.protocol.exchange.sealing import MAGIC
-from demo_short.terminal import RUNNING, Folder, each_runs, perform, require, say
+from demo_short.terminal import RUNNING, CommandFolder, print_progress, require, run_concurrently, run_demo
 
 HERE: Final = Path(__file__).parent
 WAIT_S: Final = 60
 """Time for the institute's step to ask, and for the step to go on."""
-MAKE: Final = "dagster asset materialize -f definitions.py --select"
-ISSUE: Final = "comity credential issue --subject"
-NEXT: Final = """\
+MATERIALIZE_COMMAND: Final = "dagster asset materialize -f definitions.py --select"
+ISSUE_COMMAND: Final = "comity credential issue --subject"
+NEXT_STEPS: Final = """\
 scripts/demo --keep DIR     Keep both projects, their node directories, and the proof in DIR
 scripts/demo-audit DIR      Verify that proof and the audit report again, without a node
 scripts/demo --pool         Run a pooled query across three clinics
@@ -33,7 +33,7 @@ scripts/demo --all          Run the full demo: four organizations, failures, an 
 docs/quickstart.md          Govern your own Dagster project in ten minutes"""
 
 
-class Organization(Folder):
+class Organization(CommandFolder):
     """A member of the coalition, with a Dagster project."""
 
     def __init__(self, place: Path, name: str) -> None:
@@ -42,11 +42,11 @@ class Organization(Folder):
         shutil.copy(HERE / f"{name}.py", self.path / "definitions.py")
 
 
-def found_coalition(clinic: Organization, institute: Organization) -> None:
+def create_coalitions(clinic: Organization, institute: Organization) -> None:
     """Make a home for each node, a coalition whose policy both organizations sign, and one of the clinic alone."""
     init = "comity node init --purpose survival_study"
     ports = find_free_ports(2)
-    each_runs(
+    run_concurrently(
         {
             clinic: f"{init} --member clinic.example --listen 127.0.0.1:{ports[0]}",
             institute: f"{init} --member institute.example --listen 127.0.0.1:{ports[1]}",
@@ -55,9 +55,12 @@ def found_coalition(clinic: Organization, institute: Organization) -> None:
     cards = "--card node/card.toml --card ../institute/node/card.toml"
     policy = "--taxonomy ../taxonomy.toml --policy ../policy.toml"
     clinic.run(f"comity coalition new --name study {cards} {policy} --out ../coalition.toml")
-    own = "comity coalition new --name own --card node/card.toml --taxonomy ../taxonomy.toml --policy ../own.toml"
-    each_runs({institute: "comity coalition sign ../coalition.toml --yes", clinic: own})
-    each_runs(dict.fromkeys((clinic, institute), "comity coalition join ../coalition.toml"))
+    internal_command = (
+        "comity coalition new --name own --card node/card.toml --taxonomy ../taxonomy.toml --policy"
+        " ../own.toml"
+    )
+    run_concurrently({institute: "comity coalition sign ../coalition.toml --yes", clinic: internal_command})
+    run_concurrently(dict.fromkeys((clinic, institute), "comity coalition join ../coalition.toml"))
     clinic.run("comity coalition join coalition.toml")
 
 
@@ -72,24 +75,26 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
         wait_until_node_ready(node)
     clinic.run("comity node status --until all")
     automation = "automation/dagster --kind automation --node-key --class data-steward"
-    each_runs(dict.fromkeys((clinic, institute), f"{ISSUE} {automation}"))
-    clinic.run(f"{ISSUE} {automation} --coalition own")
+    run_concurrently(dict.fromkeys((clinic, institute), f"{ISSUE_COMMAND} {automation}"))
+    clinic.run(f"{ISSUE_COMMAND} {automation} --coalition own")
     # The backup makes the secret under which the clinic seals.
     clinic.run("comity node backup clinic.backup")
 
 
-def release(clinic: Organization, institute: Organization) -> None:
+def materialize_and_share(clinic: Organization, institute: Organization) -> None:
     """The clinic makes its assets. One asset and one column do not leave it."""
-    say(
+    print_progress(
         "The clinic runs its Dagster project. One line of code applies the policies to every asset:",
         "defs = govern(defs)",
     )
-    shared = clinic.excerpt("comity share released", "released", "sex, days")
-    say("The clinic shares a table with one command. No shared directory or bucket is needed:", shared)
-    clinic.run(f"{MAKE} '*'")
+    shared = clinic.run_and_excerpt("comity share released", "released", "sex, days")
+    print_progress(
+        "The clinic shares a table with one command. No shared directory or bucket is needed:", shared
+    )
+    clinic.run(f"{MATERIALIZE_COMMAND} '*'")
     (copy,) = (file.read_bytes() for file in clinic.path.glob("node/shared/*/*/*"))
     require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the file shared with the institute is encrypted")
-    say(
+    print_progress(
         'The policy sets `sealed = ["released"]`, so the node stores the table encrypted:',
         f"{copy[: len(MAGIC)]!r} ...",
     )
@@ -98,23 +103,23 @@ def release(clinic: Organization, institute: Organization) -> None:
     require(intent["votes"] == {"clinic.example": "execute"}, "only the clinic votes on patients")
     stored = b"".join(file.read_bytes() for file in institute.path.glob("node/store*"))
     require(b"/released" in stored and b"/patients" not in stored, "the institute has no record of patients")
-    say(
+    print_progress(
         "Only the clinic votes on its internal `patients` asset. The institute's node has no record of it:",
-        clinic.excerpt(why, "quorum"),
+        clinic.run_and_excerpt(why, "quorum"),
     )
 
 
-def add_column(clinic: Organization) -> None:
+def add_upstream_column(clinic: Organization) -> None:
     """The source gains a column that no rule knows. The same job runs again, and the column stays at the clinic."""
     source, log = clinic.path / "patients.csv", clinic.path / "dagster.log"
     header, *rows = source.read_text().splitlines()
     source.write_text("\n".join([f"{header},diagnosis", *(f"{row},C34.1" for row in rows), ""]))
-    clinic.run(f"{MAKE} '*'")
+    clinic.run(f"{MATERIALIZE_COMMAND} '*'")
     stored = read_table(clinic.path / "data/patients.parquet").column_names
     require("diagnosis" in stored, "the clinic's internal table contains the diagnosis column")
     warnings = re.findall(r"Comity: .*diagnosis.*", log.read_text())
     require(warnings, "the run log mentions the diagnosis column")
-    say(
+    print_progress(
         "A `diagnosis` column is added upstream, and the same job runs again. The run log shows:",
         warnings[-1],
     )
@@ -131,25 +136,25 @@ def wait_for_approval_request(clinic: Organization) -> Any:
         require(time.monotonic() < deadline, f"the institute's step is waiting for an approval: {rows}")
 
 
-def estimate(clinic: Organization, institute: Organization) -> None:
+def estimate_after_approval(clinic: Organization, institute: Organization) -> None:
     """The institute uses the table, after the officer of the clinic has approved that."""
     # Dagster starts while the clinic gives authority to its officer, and looks at its own decision.
-    run = institute.start(f"{MAKE} survival")
+    run = institute.start(f"{MATERIALIZE_COMMAND} survival")
     officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
-    clinic.run(f"{ISSUE} {officer} --action approve --asset '*/survival' --out officer --publish")
+    clinic.run(f"{ISSUE_COMMAND} {officer} --action approve --asset '*/survival' --out officer --publish")
     (output,) = clinic.run_json("comity why released")["intents"][0]["intent"]["outputs"]
     require(
         (output["mode"], output["columns"]) == ("restrict", ["sex", "days"]),
         f"only sex and days are exported: {output}",
     )
-    say(
+    print_progress(
         "The institute receives `released` without `name` or `diagnosis`. The clinic can check why:",
-        clinic.excerpt("comity why released", "quorum", "sex, days", "columns_listed"),
+        clinic.run_and_excerpt("comity why released", "quorum", "sex, days", "columns_listed"),
     )
     need = wait_for_approval_request(clinic)
-    say(
+    print_progress(
         "The institute builds `survival` from that table in Dagster. Its step waits for the clinic's approval:",
-        clinic.excerpt("comity waiting", "officer", "comity approve"),
+        clinic.run_and_excerpt("comity waiting", "officer", "comity approve"),
     )
     command = need["deed"].replace("KEY", "officer.pem").replace("CREDENTIAL", "officer")
     clinic.run(f"{command} --yes")
@@ -159,72 +164,80 @@ def estimate(clinic: Organization, institute: Organization) -> None:
         rows == [{"sex": "f", "days": 883}, {"sex": "m", "days": 306}],
         f"survival has the expected rows: {rows}",
     )
-    say(
+    print_progress(
         "The clinic's data protection officer approves with a personal key. The step resumes and writes:",
         f"{rows}",
     )
-    seen = (institute.path / "columns.txt").read_text()
-    require(seen == "sex days", f"the institute receives only sex and days (received: {seen})")
+    received_columns = (institute.path / "columns.txt").read_text()
+    require(
+        received_columns == "sex days",
+        f"the institute receives only sex and days (received: {received_columns})",
+    )
     reader = "institute.example/automation/dagster"
     grants = {(row["who"], row["role"]) for row in clinic.run_json("comity uses released")["keys"]}
     require((f"spiffe://{reader}", "permit") in grants, "the institute received the key under a permit")
     (share,) = clinic.run_json("comity share")
     fetched = {row["member"]: row["fetched_generation"] for row in share["recipients"]}
     require(fetched == {"institute.example": 2}, f"the institute fetched version 2: {fetched}")
-    keys = clinic.excerpt("comity uses released", "permit")
-    fetches = clinic.excerpt("comity share", "fetched")
-    say(
-        f"The step saw only the columns `{seen}`. The clinic's node provided the table and its key, and recorded both:",
+    keys = clinic.run_and_excerpt("comity uses released", "permit")
+    fetches = clinic.run_and_excerpt("comity share", "fetched")
+    print_progress(
+        f"The step saw only the columns `{received_columns}`."
+        " The clinic's node provided the table and its key, and recorded both:",
         f"{fetches}\n{keys}",
     )
 
 
-def tell(place: Path) -> None:
+def run_short_demo(place: Path) -> None:
     """The story, from two empty folders to the proof."""
     clinic, institute = Organization(place, "clinic"), Organization(place, "institute")
     for name in ("taxonomy.toml", "policy.toml", "policy.cedar", "own.toml", "own.cedar"):
         shutil.copy(HERE / name, place)
     shutil.copy(HERE / "patients.csv", clinic.path)
     export = (place / "policy.toml").read_text().split("\n\n")[1]
-    say(
+    print_progress(
         "A clinic and an institute create a coalition. Both sign its policy, which allowlists the exported columns:",
         export,
     )
-    found_coalition(clinic, institute)
-    say(
+    create_coalitions(clinic, institute)
+    print_progress(
         "Each organization starts its own node, and the nodes connect. The clinic also has an internal policy."
     )
     start_nodes(clinic, institute)
-    release(clinic, institute)
-    add_column(clinic)
-    estimate(clinic, institute)
-    stranger = Folder(place / "results")
+    materialize_and_share(clinic, institute)
+    add_upstream_column(clinic)
+    estimate_after_approval(clinic, institute)
+    third_party = CommandFolder(place / "results")
     institute.run("comity lineage export survival --out ../results/survival.bundle")
-    shutil.copy(institute.path / "node/roots.toml", stranger.path)
-    report = clinic.excerpt("comity audit --class released --out ../results/audit", "../results/audit")
-    say("An auditor asks the clinic for a report of all decisions about its released data:", report)
+    shutil.copy(institute.path / "node/roots.toml", third_party.path)
+    report = clinic.run_and_excerpt(
+        "comity audit --class released --out ../results/audit", "../results/audit"
+    )
+    print_progress(
+        "An auditor asks the clinic for a report of all decisions about its released data:", report
+    )
     stop_processes(RUNNING)
-    verify_offline(stranger)
+    verify_offline(third_party)
 
 
-def verify_offline(stranger: Folder) -> None:
+def verify_offline(stranger: CommandFolder) -> None:
     """Verify the lineage bundle and the audit report without a node."""
     command = "comity verify survival.bundle --roots roots.toml"
     proof = stranger.run_json(command)
     targets = [(target["asset"], target["outcome"]) for target in proof["targets"]]
     require(proof["level"] == "re-judged", "the bundle's votes are re-evaluated")
     require(targets == [("institute.example/survival", "promoted")], "the bundle proves survival")
-    say(
+    print_progress(
         "Both nodes are stopped. Using only two files, a third party verifies how `survival` was produced:",
-        stranger.excerpt(command, "Level", "Verified", "institute.example/survival"),
+        stranger.run_and_excerpt(command, "Level", "Verified", "institute.example/survival"),
     )
     command = "comity verify audit --roots roots.toml"
     report = stranger.run_json(command)
     require(report["level"] == "re-judged", "the report's votes are re-evaluated")
     require(report["complete"] and not report["missing"], "no records are missing from the report")
-    say(
+    print_progress(
         "The auditor verifies the clinic's report against the institute's roots file:",
-        stranger.excerpt(command, "Signed by", "Rows", "Level"),
+        stranger.run_and_excerpt(command, "Signed by", "Rows", "Level"),
     )
 
 
@@ -237,7 +250,7 @@ def main() -> int:
     parser.add_argument(
         "--all", action="store_true", help="Run the full demo with four organizations instead."
     )
-    return perform(parser, tell, NEXT)
+    return run_demo(parser, run_short_demo, NEXT_STEPS)
 
 
 if __name__ == "__main__":

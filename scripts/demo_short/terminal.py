@@ -21,9 +21,9 @@ from comity.node.dev.processes import ChildProcess, build_child_env, start_proce
 from comity.protocol.errors import ComityError
 
 PROGRAMS: Final = Path(sys.executable).parent
-PLACE_BYTES_MAX: Final = 64
+FOLDER_PATH_BYTES_MAX: Final = 64
 """Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
-BEGAN: Final = time.monotonic()
+STARTED_AT: Final = time.monotonic()
 RUNNING: Final[list[ChildProcess]] = []
 """Commands that go on beside this program. They end with it."""
 
@@ -32,7 +32,7 @@ class DemoError(ComityError):
     """A command has failed, or a claim does not hold."""
 
 
-class Folder:
+class CommandFolder:
     """The folder in which somebody types commands."""
 
     def __init__(self, path: Path, **variables: str) -> None:
@@ -44,9 +44,9 @@ class Folder:
 
     def start(self, command: str, *, speaks: bool = False) -> ChildProcess:
         """Start a command that goes on beside this program. Its log is in the folder."""
-        program, *words = shlex.split(command)
+        program, *arguments = shlex.split(command)
         log = self.path / f"{program}.log"
-        argv = [str(PROGRAMS / program), *words]
+        argv = [str(PROGRAMS / program), *arguments]
         with defer_interrupts():
             child = start_process(command, argv, log, self._variables, cwd=self.path, speaks=speaks)
             RUNNING.append(child)
@@ -55,19 +55,19 @@ class Folder:
     def run(self, command: str, status: int = 0) -> str:
         """Run a command to its end, and return what it prints. After a failure, that includes its errors."""
         log = self.path / f"{command.split(maxsplit=1)[0]}.log"
-        logged = log.stat().st_size if log.exists() else 0
+        log_offset = log.stat().st_size if log.exists() else 0
         child = self.start(command, speaks=True)
-        answer = child.output.read().decode()
-        require(child.process.wait() == status, f"`{command}` exits with status {status}:\n{answer}")
+        output = child.output.read().decode()
+        require(child.process.wait() == status, f"`{command}` exits with status {status}:\n{output}")
         RUNNING.remove(child)
         child.wait_or_kill(0)
-        return answer + (log.read_bytes()[logged:].decode() if status else "")
+        return output + (log.read_bytes()[log_offset:].decode() if status else "")
 
     def run_json(self, command: str) -> Any:
         """Run a command with `--json` and return its parsed output."""
         return json.loads(self.run(f"{command} --json"))
 
-    def excerpt(self, command: str, *keywords: str) -> str:
+    def run_and_excerpt(self, command: str, *keywords: str) -> str:
         """Run a command and return it with the output lines that contain a keyword, or all lines if none do.
 
         The result is for display only. Use `run_json` for checks, so that they don't depend on wording.
@@ -77,9 +77,9 @@ class Folder:
         return "\n".join([f"$ {command}", *(matches or lines)])
 
 
-def say(sentence: str, shown: str = "") -> None:
+def print_progress(sentence: str, shown: str = "") -> None:
     """Print what happens, and below it a part of a file, or a command and its answer."""
-    print(f"\n{time.monotonic() - BEGAN:4.0f} s  {sentence}", flush=True)
+    print(f"\n{time.monotonic() - STARTED_AT:4.0f} s  {sentence}", flush=True)
     if shown:
         print(textwrap.indent(shown, " " * 10), flush=True)
 
@@ -90,13 +90,13 @@ def require(holds: object, claim: str) -> None:
         raise DemoError(f"this check did not pass: {claim}")
 
 
-def each_runs(commands: Mapping[Folder, str]) -> None:
+def run_concurrently(commands: Mapping[CommandFolder, str]) -> None:
     """Let organizations run a command at the same time."""
     with ThreadPoolExecutor() as pool:
-        list(pool.map(Folder.run, commands, commands.values()))
+        list(pool.map(CommandFolder.run, commands, commands.values()))
 
 
-def _wanted_place(parser: argparse.ArgumentParser) -> Path | None:
+def _parse_keep_folder(parser: argparse.ArgumentParser) -> Path | None:
     """The folder that the command line names, if it names one."""
     parser.add_argument(
         "--keep", type=Path, metavar="DIR", help="Keep all files in DIR, which must be new or empty."
@@ -106,22 +106,22 @@ def _wanted_place(parser: argparse.ArgumentParser) -> Path | None:
         return None
     if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
         parser.error(f"{keep} already exists and is not an empty directory.")
-    if len(str(keep.absolute()).encode()) > PLACE_BYTES_MAX:
+    if len(str(keep.absolute()).encode()) > FOLDER_PATH_BYTES_MAX:
         parser.error(
-            f"The --keep path must be at most {PLACE_BYTES_MAX} bytes long,"
+            f"The --keep path must be at most {FOLDER_PATH_BYTES_MAX} bytes long,"
             " because node sockets are created under it."
         )
     keep.mkdir(parents=True, exist_ok=True)
     return keep.absolute()
 
 
-def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_steps: str) -> int:
+def run_demo(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_steps: str) -> int:
     """Run the demo, and return its exit status: 0 only if every claim holds."""
-    keep = _wanted_place(parser)
-    place = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
+    keep = _parse_keep_folder(parser)
+    folder = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
     install_interrupt_handlers()
     try:
-        tell(place)
+        tell(folder)
     except KeyboardInterrupt:
         return 130
     except (ComityError, OSError, subprocess.SubprocessError) as exc:
@@ -135,6 +135,6 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
         ignore_interrupts()
         stop_processes(RUNNING)
         if keep is None:
-            shutil.rmtree(place, ignore_errors=True)
-    say("Next steps:", next_steps)
+            shutil.rmtree(folder, ignore_errors=True)
+    print_progress("Next steps:", next_steps)
     return 0

@@ -30,7 +30,7 @@ def main() -> int:
     )
     arguments = parser.parse_args()
     if arguments.write:
-        for path, text in reference.generated_pages().items():
+        for path, text in reference.generate_all_pages().items():
             path.write_text(text, encoding="utf-8")
     if arguments.serve is not None:
         return serve_site(ROOT, arguments.serve)

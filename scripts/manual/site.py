@@ -18,13 +18,13 @@ def build_site(root: Path) -> str | None:
     """Write `site/` below a root. Returns Zensical's report if the build fails, such as for a dead link."""
     failure = None
     for _ in range(ATTEMPTS):
-        failure = _build_once(root) or _missing_pages(root)
+        failure = _build_once(root) or _describe_missing_pages(root)
         if failure is None:
             break
     return failure
 
 
-def _missing_pages(root: Path) -> str | None:
+def _describe_missing_pages(root: Path) -> str | None:
     """Name the pages that the site lacks: a build that has not seen a page has not checked its links."""
     missing = []
     for page in sorted((root / "docs").rglob("*.md")):
@@ -37,10 +37,10 @@ def _missing_pages(root: Path) -> str | None:
 
 def _build_once(root: Path) -> str | None:
     command = [str(ZENSICAL), "build", "--strict", "--clean"]
-    built = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    report = re.sub(r"\x1b\[[0-9;]*m", "", built.stdout + built.stderr)
+    result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    report = re.sub(r"\x1b\[[0-9;]*m", "", result.stdout + result.stderr)
     # After its findings, Zensical ends a strict build with a traceback.
-    return re.sub(r"(?s)Traceback .*--strict flag is set", "", report) if built.returncode else None
+    return re.sub(r"(?s)Traceback .*--strict flag is set", "", report) if result.returncode else None
 
 
 def serve_site(root: Path, port: int) -> int:

@@ -30,9 +30,9 @@ ROOT: Final = "comity"
 EXTRAS: Final = ("node", "dagster", "duckdb")
 HERE: Final = Path(__file__).parent
 OSV: Final = "https://api.osv.dev/v1/query"
-WARNED_OF: Final = "django==2.0"
+KNOWN_VULNERABLE_PACKAGE: Final = "django==2.0"
 """An old version with dozens of advisories. A service that does not know them counts as unreachable."""
-NOT_CHECKED: Final = 75
+NOT_CHECKED_STATUS: Final = 75
 """The exit status of `advisories` if no service has answered. scripts/check knows it."""
 
 
@@ -40,26 +40,26 @@ def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -
     """Comity and all that it needs, directly or not, by canonical name. Each has the names of what it needs itself."""
     # The first of two equal names is the one that Python imports.
     by_name = {canonicalize_name(package.name): package for package in reversed(list(installed))}
-    needs: dict[str, set[str]] = {}
+    dependencies: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
-    ahead = [(ROOT, extra) for extra in ("", *extras)]
-    while ahead:
-        name, extra = ahead.pop()
+    pending = [(ROOT, extra) for extra in ("", *extras)]
+    while pending:
+        name, extra = pending.pop()
         if (name, extra) in seen:
             continue
         seen.add((name, extra))
         if name not in by_name:
             raise SystemExit(f"The required package {name} is not installed.")
-        needs.setdefault(name, set())
+        dependencies.setdefault(name, set())
         for requirement in map(Requirement, by_name[name].requires or ()):
             if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
-                needed = canonicalize_name(requirement.name)
-                needs[name].add(needed)
-                ahead += [(needed, asked) for asked in ("", *requirement.extras)]
-    return needs
+                dependency = canonicalize_name(requirement.name)
+                dependencies[name].add(dependency)
+                pending += [(dependency, requested_extra) for requested_extra in ("", *requirement.extras)]
+    return dependencies
 
 
-def bill() -> dict[str, Any]:
+def generate_sbom() -> dict[str, Any]:
     """The bill of materials: what cyclonedx-py says of this environment, without packages that Comity does not need."""
     command = [
         *(
@@ -73,10 +73,10 @@ def bill() -> dict[str, Any]:
         ),
         *("--mc-type", "library", "--pyproject", str(HERE.parents[1] / "pyproject.toml"), sys.executable),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SystemExit(f"cyclonedx-py failed:\n{done.stderr}")
-    document, needs = json.loads(done.stdout), brought(distributions())
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise SystemExit(f"cyclonedx-py failed:\n{result.stderr}")
+    document, dependencies = json.loads(result.stdout), brought(distributions())
     # Comity is the main component. The entry of its editable installation would name a folder of this machine.
     main = document["metadata"]["component"]
     main["version"] = __version__
@@ -88,36 +88,40 @@ def bill() -> dict[str, Any]:
     components = {canonicalize_name(component["name"]): component for component in document["components"]} | {
         ROOT: main
     }
-    document["components"] = [components[name] for name in sorted(needs) if name != ROOT]
+    document["components"] = [components[name] for name in sorted(dependencies) if name != ROOT]
     document["dependencies"] = [
         {
             "ref": components[name]["bom-ref"],
-            "dependsOn": sorted(components[needed]["bom-ref"] for needed in needs[name] - {name}),
+            "dependsOn": sorted(
+                components[dependency]["bom-ref"] for dependency in dependencies[name] - {name}
+            ),
         }
-        for name in sorted(needs)
+        for name in sorted(dependencies)
     ]
     return document
 
 
-def licence_problems(components: Iterable[Mapping[str, Any]], rules: Mapping[str, Any]) -> list[str]:
+def find_license_problems(components: Iterable[Mapping[str, Any]], rules: Mapping[str, Any]) -> list[str]:
     """The packages that licences.toml does not accept. It has to have every licence that a package names."""
     problems: list[str] = []
     for component in components:
-        licences: set[str] = set()
+        licenses: set[str] = set()
         for entry in component.get("licenses", ()):
             if "expression" in entry:
-                licences |= set(re.split(r" AND | OR |[()]", entry["expression"])) - {""}
+                licenses |= set(re.split(r" AND | OR |[()]", entry["expression"])) - {""}
             else:
-                licences.add(entry["license"].get("id") or entry["license"]["name"])
-        read = rules["packages"].get(canonicalize_name(component["name"]))
-        accepted = licences == set(read["says"]) if read else licences and licences <= set(rules["allowed"])
+                licenses.add(entry["license"].get("id") or entry["license"]["name"])
+        reviewed = rules["packages"].get(canonicalize_name(component["name"]))
+        accepted = (
+            licenses == set(reviewed["says"]) if reviewed else licenses and licenses <= set(rules["allowed"])
+        )
         if not accepted:
-            names = ", ".join(sorted(licences)) or "no license declared"
+            names = ", ".join(sorted(licenses)) or "no license declared"
             problems.append(f"{component['name']} {component['version']}: {names}")
     return problems
 
 
-def audit(service: str, packages: Iterable[str], *options: str) -> subprocess.CompletedProcess[str]:
+def run_pip_audit(service: str, packages: Iterable[str], *options: str) -> subprocess.CompletedProcess[str]:
     """Ask an OSV service about packages with their versions. pip-audit prints what it knows, and then ends with 1."""
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as listing:
         listing.write("\n".join(packages))
@@ -130,7 +134,7 @@ def audit(service: str, packages: Iterable[str], *options: str) -> subprocess.Co
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def advisories(wish: str, accepted: Mapping[str, Any], default: str = OSV) -> int:
+def check_advisories(wish: str, accepted: Mapping[str, Any], default: str = OSV) -> int:
     """Print what is known against the installed versions. Returns the exit status.
 
     Args:
@@ -143,19 +147,22 @@ def advisories(wish: str, accepted: Mapping[str, Any], default: str = OSV) -> in
         return 1
     if wish == "off":
         print("The vulnerability check was skipped because COMITY_ADVISORIES=off.")
-        return NOT_CHECKED
+        return NOT_CHECKED_STATUS
     service = wish if "://" in wish else default
-    if WARNED_OF.partition("==")[0] not in audit(service, [WARNED_OF]).stdout:
+    if (
+        KNOWN_VULNERABLE_PACKAGE.partition("==")[0]
+        not in run_pip_audit(service, [KNOWN_VULNERABLE_PACKAGE]).stdout
+    ):
         print(
             f"{service} is unreachable, or returned no advisories for a package with known vulnerabilities."
         )
-        return 1 if wish else NOT_CHECKED
+        return 1 if wish else NOT_CHECKED_STATUS
     today = dt.datetime.now(dt.UTC).date()
     ignored = [f"--ignore-vuln={name}" for name, entry in accepted.items() if today <= entry["until"]]
     packages = [f"{name}=={version(name)}" for name in brought(distributions()) if name != ROOT]
-    done = audit(service, packages, *ignored)
-    print(done.stdout + done.stderr)
-    return done.returncode
+    result = run_pip_audit(service, packages, *ignored)
+    print(result.stdout + result.stderr)
+    return result.returncode
 
 
 def main() -> int:
@@ -170,11 +177,11 @@ def main() -> int:
     options = parser.parse_args()
     if options.what == "advisories":
         accepted = tomllib.loads((HERE / "advisories.toml").read_text("utf-8"))["accepted"]
-        return advisories(os.environ.get("COMITY_ADVISORIES", ""), accepted)
-    document = bill()
+        return check_advisories(os.environ.get("COMITY_ADVISORIES", ""), accepted)
+    document = generate_sbom()
     if options.what == "licences":
         rules = tomllib.loads((HERE / "licences.toml").read_text("utf-8"))
-        problems = licence_problems(document["components"], rules)
+        problems = find_license_problems(document["components"], rules)
         heading = "The licenses of these packages are not allowed by scripts/wheelhouse/licences.toml:"
         print("\n".join([heading, *problems]) if problems else "All package licenses are allowed.")
         return bool(problems)

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import dagster as dg
 import pytest
 
-from dagster_databases import close_databases, quick_databases
-from fake_node import FakeNode, execute
+from dagster_databases import close_databases, speed_up_dagster_databases
+from fake_node import FakeNode, decide_execute
 from step_fixtures import bench, home, node, place, quiet_dagster
 
 __all__ = ["bench", "home", "node", "place", "quiet_dagster"]
@@ -16,7 +16,7 @@ __all__ = ["bench", "home", "node", "place", "quiet_dagster"]
 
 @pytest.fixture(autouse=True, scope="session")
 def databases() -> Iterator[None]:
-    with quick_databases():
+    with speed_up_dagster_databases():
         yield
 
 
@@ -35,4 +35,4 @@ def instance() -> Iterator[dg.DagsterInstance]:
 @pytest.fixture
 def permitting(node: FakeNode) -> None:
     """The node permits every step for which the test sets no other decision."""
-    node.otherwise = execute
+    node.otherwise = decide_execute

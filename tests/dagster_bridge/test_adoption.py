@@ -11,13 +11,13 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge.adoption import adopt
 from comity.dagster_bridge.projects.selection import ProjectError
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
-from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
-from fake_node import FakeNode, execute, fake_home, restricted
-from s3_server import s3_server
+from dagster_runs import NO_COMPUTE_LOGS, get_materialization_metadata, get_step_failure
+from fake_node import FakeNode, create_fake_node_directory, decide_execute, make_restrict_decider
+from s3_server import run_s3_server
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -108,17 +108,20 @@ def test_a_table_may_have_the_names_of_its_columns_in_capitals(tmp_path: Path) -
         f"visits = dg.AssetSpec('visits', metadata={{'comity/data': '{tmp_path}/visits.csv'}})\n"
         "defs = dg.Definitions(assets=[visits])\n"
     )
-    with fake_home() as home, FakeNode(home, otherwise=restricted(["id", "day"])).running() as node:
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, otherwise=make_restrict_decider(["id", "day"])).serve() as node,
+    ):
         report = adopt({"home": str(home), "select": "visits", "file": str(project)}, lambda _: None)
     assert report["left_out"] == []
-    assert [form.columns for form in node.actuations] == [["id", "day"]]
+    assert [form.columns for form in node.materializations] == [["id", "day"]]
 
 
 @pytest.mark.slow
 def test_assets_for_different_purposes_have_a_statement_each(tmp_path: Path) -> None:
     (tmp_path / "some.csv").write_text("n\n1\n")
     project = tmp_path / "definitions.py"
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as node:
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
         asset = f"@dg.asset(metadata={{'comity/data': '{tmp_path}/some.csv', 'comity/purpose': 'P'}})\ndef N(): ...\n"
         project.write_text(
             "import dagster as dg\nfrom comity.dagster_bridge import govern\n"
@@ -159,10 +162,10 @@ async def test_data_of_before_enter_lineage_and_are_read(
     (tmp_path / "files" / "plain").mkdir(parents=True)
     for name in ("file", "source"):
         pd.DataFrame({"n": [1]}).to_parquet(tmp_path / "files" / "plain" / f"{name}.parquet")
-    with s3_server() as store:
+    with run_s3_server() as store:
         # The store is gone when data are adopted: adoption copies nothing, and asks no store.
         options = dict(store)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         home = str(house.home.path)
         project = tmp_path / "definitions.py"
         project.write_text(PROJECT.format(folder=tmp_path, home=home, store=options))
@@ -183,7 +186,7 @@ async def test_data_of_before_enter_lineage_and_are_read(
             "plain/nowhere": (1, "not bound"),
             "plain/source": (1, "bound"),
         }
-        shown = await house.ask(lambda client: client.get_lineage("plain/file"), "reader")
+        shown = await house.call_api(lambda client: client.get_lineage("plain/file"), "reader")
         assert shown["actuations"][0]["adopted"]
         left_out = {each["asset"]: each["why"] for each in report["left_out"]}
         assert list(left_out) == ["plain/all", "plain/never", "forbidden/x", "pooled", "released"]
@@ -198,13 +201,13 @@ async def test_data_of_before_enter_lineage_and_are_read(
         again = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
         assert (again["adopted"], again["known"]) == ([], 7)
         result = await run("plain/all")
-        assert result.success, failure(result, "plain__all")
-        said = materialized(result)["plain/all"]
+        assert result.success, get_step_failure(result, "plain__all")
+        said = get_materialization_metadata(result)["plain/all"]
         assert len(said["comity/inputs"]) == 6
         assert said["comity/inputs_not_bound"] == ["plain/nowhere"]
         (tmp_path / "external.csv").write_text("n\n2\n")
         result = await run("plain/all")
-        assert re.search(r"plain/external \(.+\) was rejected", failure(result, "plain__all")[0])
+        assert re.search(r"plain/external \(.+\) was rejected", get_step_failure(result, "plain__all")[0])
         # Adopted again, a changed source is what it is now, and data whose place is named since are bound.
         named = f'"nowhere"], metadata={{"comity/data": "{tmp_path}/external.csv"}})'
         project.write_text(project.read_text().replace('"nowhere"])', named))

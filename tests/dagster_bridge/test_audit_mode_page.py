@@ -13,12 +13,12 @@ import trio
 
 from comity.node.client.audit_mode_file import read_audit_mode_patterns
 from comity.node.node_dir.node_directory import NodeDirectory
-from command_line import comity
+from command_line import run_comity
 from dagster_runs import NO_COMPUTE_LOGS
-from example_project import definitions
-from houses import street
+from example_project import read_example_definitions
+from in_process_nodes import open_node_group
 from released_pipeline import Pipeline
-from transcripts import Typed, steps_of
+from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,7 @@ def type_here(command: str) -> str:
     """Type a command, and return its output. Runs of Dagster are made in this process."""
     words = shlex.split(command)
     if words[0] == "comity":
-        return comity(*words[1:], "--home", "node").output
+        return run_comity(*words[1:], "--home", "node").output
     assert words[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
     pipeline = Pipeline(Path("definitions.py"), Path.cwd(), "node")
     assets = ["patients", "partner_export"] if words[-1] == "*" else [words[-1]]
@@ -53,18 +53,18 @@ async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytes
     (place / "dagster").mkdir()
     (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
     monkeypatch.setenv("DAGSTER_HOME", str(place / "dagster"))
-    (place / "definitions.py").write_text(definitions())
-    comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
-    async with street() as here:
+    (place / "definitions.py").write_text(read_example_definitions())
+    run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
+    async with open_node_group() as here:
         await here.start(NodeDirectory(place / "node"))
         typed = functools.partial(trio.to_thread.run_sync, type_here)
-        steps = list(steps_of(PAGE.read_text()))
+        steps = list(iter_page_steps(PAGE.read_text()))
         assert len(steps) == 8
         for step in steps:
-            assert isinstance(step, Typed)
+            assert isinstance(step, DocumentedCommand)
             step.require_shown(await typed(step.command))
             if step.command in ADVICE:
-                Typed("", "the report", ADVICE[step.command]).require_shown(
+                DocumentedCommand("", "the report", ADVICE[step.command]).require_shown(
                     await typed("comity audit-mode report")
                 )
             if step.command.startswith("comity adopt"):
@@ -73,7 +73,7 @@ async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytes
 
 
 def test_a_node_can_begin_in_audit_mode(place: Path) -> None:
-    comity(
+    run_comity(
         "node", "init", "--member", "clinic.example", "--listen", "127.0.0.1:0", "--observe", place / "node"
     )
     assert read_audit_mode_patterns(place / "node").patterns == ("*/**",)

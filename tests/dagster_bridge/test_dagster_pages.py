@@ -10,7 +10,7 @@ import dagster as dg
 import pytest
 
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
-from example_project import definitions
+from example_project import read_example_definitions
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,11 @@ def test_the_assets_of_the_pages_run_in_the_example_project(
     blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
     all_assets = "defs = govern(dg.Definitions(assets=[patients, long_stays, letters, days], jobs=[billing]))"
     # The DuckDB IO manager has its test beside the others of that store.
-    code = [definitions(governed=False), *(each for each in blocks if "DuckDB" not in each), all_assets]
+    code = [
+        read_example_definitions(governed=False),
+        *(each for each in blocks if "DuckDB" not in each),
+        all_assets,
+    ]
     (tmp_path / "definitions.py").write_text("\n".join(code).replace("defs = govern(defs)", ""))
     (tmp_path / "lake").mkdir()
     monkeypatch.chdir(tmp_path)

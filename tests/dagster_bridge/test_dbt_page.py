@@ -10,13 +10,13 @@ import duckdb
 import pytest
 from playwright.sync_api import sync_playwright
 
-from browser import SWITCHES, chromium
-from dbt_locations import OFFLINE
-from example_project import list_columns
-from page_rules import publish_rule
-from ports import free_ports
+from browser import CHROMIUM_FLAGS, find_chromium
+from dbt_locations import UNREACHABLE_PROXY
+from doc_policy_rules import publish_rule
+from example_project import add_column_allowlist
+from ports import find_free_ports
 from quick_terminal import QuickTerminal
-from transcripts import Typed, Written, steps_of
+from transcripts import DocumentedCommand, DocumentedFile, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +55,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { res
 def take_run(port: int, file: Path) -> None:
     """Take the picture of the newest run, with what Comity says in its log."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium(), args=list(SWITCHES))
+        browser = playwright.chromium.launch(executable_path=find_chromium(), args=list(CHROMIUM_FLAGS))
         page = browser.new_page(viewport={"width": 1280, "height": 640}, color_scheme="light")
         page.goto(f"http://127.0.0.1:{port}/runs")
         page.locator("a[href*='/runs/']").first.click()
@@ -67,14 +67,14 @@ def take_run(port: int, file: Path) -> None:
 
 
 def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
-    (webserver,) = free_ports(1)
+    (webserver,) = find_free_ports(1)
     (place / "dagster").mkdir()
     terminal = QuickTerminal(place)
-    terminal.exported.append(f"export HTTPS_PROXY={OFFLINE} DAGSTER_HOME={place}/dagster")
+    terminal.exported.append(f"export HTTPS_PROXY={UNREACHABLE_PROXY} DAGSTER_HOME={place}/dagster")
     said: list[str] = []
     try:
-        for step in (*starmap(Written, PROJECT.items()), *steps_of(PAGE.read_text())):
-            if isinstance(step, Written):
+        for step in (*starmap(DocumentedFile, PROJECT.items()), *iter_page_steps(PAGE.read_text())):
+            if isinstance(step, DocumentedFile):
                 path = place / step.name
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(step.text)
@@ -82,7 +82,7 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
             said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
             step.require_shown(said[-1])
             if step.command == "comity node start --detach":
-                list_columns(PAGE.read_text(), place / "comity/policy.toml")
+                add_column_allowlist(PAGE.read_text(), place / "comity/policy.toml")
             if step.command == "comity policy publish --yes":
                 publish_rule(terminal.type, place, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
@@ -94,9 +94,9 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
     assert len(said) == 11
-    Typed("", "the run", ("dbt will skip 1 of the selected models", "contacts: contact_data")).require_shown(
-        said[-3]
-    )
+    DocumentedCommand(
+        "", "the run", ("dbt will skip 1 of the selected models", "contacts: contact_data")
+    ).require_shown(said[-3])
     with duckdb.connect(place / "clinic/clinic.duckdb", read_only=True) as database:
         assert database.sql("show tables").fetchall() == [("partner_export",), ("patients",)]
         assert database.sql("from partner_export").fetchall() == [("north", 306)]

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from example_project import definitions
-from ports import free_ports
+from example_project import read_example_definitions
+from ports import find_free_ports
 from quick_terminal import QuickTerminal
-from transcripts import Written, steps_of
+from transcripts import DocumentedFile, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -27,16 +27,16 @@ BEFORE = (
 
 
 def test_a_person_launches_a_run_through_the_gate(place: Path) -> None:
-    (port,) = free_ports(1)
-    (place / "definitions.py").write_text(definitions())
+    (port,) = find_free_ports(1)
+    (place / "definitions.py").write_text(read_example_definitions())
     terminal = QuickTerminal(place)
     typed = 0
     try:
         for command in BEFORE:
             terminal.type(command)
         # The program has its test in `test_orchestrator_http.py`.
-        for step in steps_of(PAGE.partition("## Launch from a program")[0]):
-            if isinstance(step, Written):
+        for step in iter_page_steps(PAGE.partition("## Launch from a program")[0]):
+            if isinstance(step, DocumentedFile):
                 (place / step.name).write_text(step.text)
                 continue
             step.require_shown(terminal.type(re.sub(r"\b3000\b", str(port), step.command)))

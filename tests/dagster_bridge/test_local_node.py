@@ -32,11 +32,11 @@ from comity.node.dev.processes import start_process, stop_processes
 from comity.node.launching.dagster_webserver import Launch
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
 from comity.steps.node_access.node_location import resolve_project_node
-from command_line import comity
-from dagster_service import Service
-from houses import short_folder
-from local_nodes import processes
-from ports import free_ports
+from command_line import run_comity
+from dagster_service import DagsterDeployment
+from in_process_nodes import create_short_temp_dir
+from local_nodes import find_local_node_pids
+from ports import find_free_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -65,7 +65,7 @@ when { resource.column_class == "identifier" };
 @pytest.fixture
 def project(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The folder of a project on a developer's machine. Local nodes that the test has started end with it."""
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         for name in ("COMITY_HOME", "DAGSTER_IS_DEV_CLI"):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setenv("COMITY_LOCAL", "1")
@@ -75,7 +75,7 @@ def project(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         folder.mkdir()
         monkeypatch.chdir(folder)
         yield folder
-        for pid in processes(place):
+        for pid in find_local_node_pids(place):
             os.kill(pid, signal.SIGKILL)
 
 
@@ -148,8 +148,8 @@ def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
     assert run(project).success
     assert sorted(each.name for each in (project / "production").iterdir()) == ["counted", "released", "sent"]
     assert f"comity policy template {project}/comity" in capfd.readouterr().err
-    assert "local.test/released is in audit mode" in comity("why", "released").output
-    advised = comity("observe", "report").output
+    assert "local.test/released is in audit mode" in run_comity("why", "released").output
+    advised = run_comity("observe", "report").output
     assert "comity policy template comity --dagster ." in advised
     assert "comity audit-mode end" not in advised
 
@@ -172,7 +172,7 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
     # Nothing of production is touched, and a function that stores data by itself does not run.
     assert not list((project / "production").iterdir())
     assert "Step sent is running on a development machine, but its function could overwrite" in errors(first)
-    assert "names_stay (columns name), from the rule names" in comity("why", "released").output
+    assert "names_stay (columns name), from the rule names" in run_comity("why", "released").output
 
     # As people run one asset in a notebook.
     @dg.asset
@@ -197,10 +197,10 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
 
     # The next step uses the changed rules, and starts a node that has crashed.
     write_rules(project, RULES.replace("identifier", "plain"))
-    for node in processes(project.parent):
+    for node in find_local_node_pids(project.parent):
         os.kill(node, signal.SIGKILL)
     assert list(run(project).asset_value("counted")) == ["name"]
-    assert "(columns days)" in comity("why", "released").output
+    assert "(columns days)" in run_comity("why", "released").output
 
 
 def with_partners(project: Path) -> dg.Definitions:
@@ -262,7 +262,7 @@ def test_steps_read_samples_of_partners_assets_under_rules_only(project: Path) -
     assert made(lacking) == {"own"}
     advice = f"put sample rows in {project}/comity/samples/north.example/released.csv"
     assert advice in errors(lacking)
-    assert advice in " ".join(comity("why", "pooled").output.split())
+    assert advice in " ".join(run_comity("why", "pooled").output.split())
     write_sample(project, "north.example")
     assert list(run_with_partners(project).asset_value("pooled")["days"]) == [7, 7]
     assert not list((project / "data").glob("pooled*"))
@@ -298,7 +298,7 @@ def test_many_processes_start_one_node(project: Path) -> None:
     program = f"{names}local_node_for(Path({str(project)!r})).start()"
     started = [subprocess.Popen([sys.executable, "-P", "-c", program]) for _ in range(3)]
     assert [each.wait(60) for each in started] == [0, 0, 0]
-    assert len(processes(project.parent)) == 1
+    assert len(find_local_node_pids(project.parent)) == 1
     assert find_local_node_for_code(project).log_path.read_text().count("node_ready") == 1
 
 
@@ -349,16 +349,16 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
     )
     with Path("shop/definitions.py").open("a") as file:
         file.write("\nfrom comity.dagster_bridge import govern\n\ndefs = govern(defs)\n")
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     words = build_lifeline_command(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
     child = start_process("dagster dev", words, project / "daemon.log", os.environ)
     try:
-        dagster = Service(project, Path(), port, 0, {"daemon": child.process})
-        job = dagster.until(lambda: dagster.web.find("__ASSET_JOB"), "the project to load")
+        dagster = DagsterDeployment(project, Path(), port, 0, {"daemon": child.process})
+        job = dagster.wait_until(lambda: dagster.web.find("__ASSET_JOB"), "the project to load")
         assert not (project.parent / "state").exists(), "definitions start no node"
         run = dagster.web.launch(Launch(job, ("released",)))
-        assert dagster.run_until(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.format_log_tail()
-        assert "names_stay, from the rule names" in comity("why", "released").output
+        assert dagster.wait_for_run(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.format_log_tail()
+        assert "names_stay, from the rule names" in run_comity("why", "released").output
     finally:
         stop_processes([child])
 
@@ -396,7 +396,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
         assert seen.pop() == (header, kept)
     # A record names the withheld columns that an input has, or whose class the permit withholds.
     assert '"columns_withheld": ["email", "WorkPhone2"]' in json.dumps(
-        comity("lineage", "show", "partner_export", "--json").json
+        run_comity("lineage", "show", "partner_export", "--json").json
     )
 
     script = "import comity\nwith comity.step(outputs=[comity.Asset('monthly_export')]) as step: ...\n"
@@ -404,7 +404,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
     shutil.rmtree(project / "comity")
     assert (
         "monthly_export aren't known until it runs"
-        in comity("policy", "template", "comity", "--scripts", ".").output
+        in run_comity("policy", "template", "comity", "--scripts", ".").output
     )
     with step(outputs=["monthly_export"], code_root=project) as monthly:
         monthly.write("monthly_export", pd.read_csv(project / "people.csv"))

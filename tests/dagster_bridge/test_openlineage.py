@@ -13,18 +13,18 @@ import pytest
 import trio
 from openlineage.client.naming import dataset as official
 
-from api_calls import equip
+from api_calls import publish_automation_credential
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.dbt.plan import ModelResult
 from comity.steps.storage.dataset_names import build_file_dataset_name
-from dagster_runs import run_beside
-from exec_runs import Bench
-from houses import RunningHouse, found, inhabited
-from lineage_events import events, kinds, names, with_endpoint
-from receivers import Receiver, receiver
-from world import NORTH
+from dagster_runs import materialize_in_thread
+from exec_runs import ExecWorkspace
+from http_receiver import Receiver, run_receiver
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from lineage_events import configure_openlineage, list_dataset_names, receive_events, summarize_events
+from memory_coalition import NORTH
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -39,12 +39,12 @@ format = "csv"
 
 
 @asynccontextmanager
-async def sending(place: Path) -> AsyncGenerator[tuple[RunningHouse, Receiver]]:
-    homes = found(place, (NORTH,))
-    with receiver() as endpoint:
-        with_endpoint(homes[NORTH], endpoint.url)
-        async with inhabited(homes) as houses:
-            await equip(houses[NORTH])
+async def sending(place: Path) -> AsyncGenerator[tuple[InProcessNode, Receiver]]:
+    homes = create_coalition(place, (NORTH,))
+    with run_receiver() as endpoint:
+        configure_openlineage(homes[NORTH], endpoint.url)
+        async with run_connected_nodes(homes) as houses:
+            await publish_automation_credential(houses[NORTH])
             yield houses[NORTH], endpoint
 
 
@@ -80,29 +80,34 @@ async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path)
             "io_manager": dg.FilesystemIOManager(base_dir=str(place / "pickled")),
         }
         govern(dg.Definitions(assets=assets, resources=resources), home=home, wait_max_s=20.0)
-        assert not (await run_beside(assets, resources=resources)).success
-        got = await events(endpoint, 8)
-    assert kinds(got[1::2]) == ["COMPLETE plain/a", "COMPLETE plain/b", "COMPLETE plain/c", "FAIL plain/d"]
+        assert not (await materialize_in_thread(assets, resources=resources)).success
+        got = await receive_events(endpoint, 8)
+    assert summarize_events(got[1::2]) == [
+        "COMPLETE plain/a",
+        "COMPLETE plain/b",
+        "COMPLETE plain/c",
+        "FAIL plain/d",
+    ]
     (file,) = (place / "files").rglob("a.parquet")
-    assert [names(each["outputs"]) for each in got[1:6:2]] == [
+    assert [list_dataset_names(each["outputs"]) for each in got[1:6:2]] == [
         [("file", str(file))],
         [(f"duckdb://{place}/study.duckdb", "study.plain.b")],
         [("file", f"{place}/pickled/plain/c")],
     ]
-    assert names(got[3]["inputs"]) == names(got[1]["outputs"])
+    assert list_dataset_names(got[3]["inputs"]) == list_dataset_names(got[1]["outputs"])
     assert "patient 4711" not in str(got)
 
 
 @pytest.mark.slow
 async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
     async with sending(place) as (house, endpoint):
-        bench = Bench(place / "work", house.home.path)
+        bench = ExecWorkspace(place / "work", house.home.path)
         bench.intent.write_text(INTENT)
         for script in ('printf "n\\n1\\n" > "$COMITY_OUTPUT_REPORT"', "exit 3", "true"):
             await trio.to_thread.run_sync(lambda script=script: bench.run(command=("sh", "-c", script)))
-        got = await events(endpoint, 6)
+        got = await receive_events(endpoint, 6)
     assert [each["eventType"] for each in got[1::2]] == ["COMPLETE", "FAIL", "FAIL"]
-    assert names(got[1]["outputs"]) == [("file", str(bench.own / "report.csv"))]
+    assert list_dataset_names(got[1]["outputs"]) == [("file", str(bench.own / "report.csv"))]
     assert got[5]["run"]["facets"]["errorMessage"]["message"] == "file_missing"
 
 

@@ -15,13 +15,13 @@ import trio
 
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.bundle import decode_bundle
-from command_line import comity
+from command_line import run_comity
 from dagster_runs import NO_COMPUTE_LOGS
-from example_project import definitions
-from houses import street
-from page_rules import publish_rule
+from doc_policy_rules import publish_rule
+from example_project import read_example_definitions
+from in_process_nodes import open_node_group
 from released_pipeline import Pipeline
-from transcripts import Typed, steps_of
+from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def type_here(command: str) -> str:
         name, _, value = words.pop(0).partition("=")
         variables[name] = value
     if words[0] == "comity":
-        return comity(*words[1:], "--home", "node").output
+        return run_comity(*words[1:], "--home", "node").output
     if words[0] == "ls":
         return "\n".join(sorted(each.name for each in Path(words[1]).glob("[!.]*")))
     assert words[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
@@ -58,30 +58,30 @@ async def test_from_the_credential_of_a_pull_request_to_its_end(
     (place / "dagster").mkdir()
     (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
     monkeypatch.setenv("DAGSTER_HOME", str(place / "dagster"))
-    project = definitions().replace("partner_export])", f"partner_export], {STORE}")
+    project = read_example_definitions().replace("partner_export])", f"partner_export], {STORE}")
     (place / "definitions.py").write_text(
         f"from comity.dagster_bridge import GovernedFilesIOManager\n{project}"
     )
-    comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
+    run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
     preview, required = page.split(REQUIRE)
     for command in re.findall(r"`(comity coalition [^`]*)`", required):
         type_here(command)
     (rule,) = re.findall(r"^```cedar\n(.*?)^```", required, re.MULTILINE | re.DOTALL)
     publish_rule(type_here, place, rule)
-    async with street() as here:
+    async with open_node_group() as here:
         house = await here.start(NodeDirectory(place / "node"))
         typed = functools.partial(trio.to_thread.run_sync, type_here)
-        steps = [*steps_of(required), *steps_of(preview)]
+        steps = [*iter_page_steps(required), *iter_page_steps(preview)]
         assert len(steps) == 7
         for step in steps:
-            assert isinstance(step, Typed)
+            assert isinstance(step, DocumentedCommand)
             step.require_shown(await typed(step.command))
 
         # The proof of production's version names the statement on the preview, which names what the preview has made.
         await typed("comity lineage export partner_export --out partner_export.bundle")
         proof = decode_bundle((place / "partner_export.bundle").read_bytes()).records
         (statement,) = [each for each in proof if each.header.kind == "reference_values"]
-        seen: Any = await house.ask(methodcaller("record", statement.header.subject[0].hex()), "reader")
+        seen: Any = await house.call_api(methodcaller("record", statement.header.subject[0].hex()), "reader")
         assert (seen["kind"], seen["header"]["realm"]) == ("actuation", "preview/pr-12")
 
         # Other code has not passed. Its preview can read production's data, and production cannot run it.

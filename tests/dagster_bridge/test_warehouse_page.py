@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from example_project import list_columns
+from example_project import add_column_allowlist
 from quick_terminal import QuickTerminal
-from transcripts import Written, steps_of
+from transcripts import DocumentedFile, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -22,14 +22,14 @@ print(connection.sql("from partner_export").columns)
 def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
     terminal = QuickTerminal(place)
     try:
-        for step in steps_of(PAGE.partition("### Table names and connections")[0]):
-            if isinstance(step, Written):
+        for step in iter_page_steps(PAGE.partition("### Table names and connections")[0]):
+            if isinstance(step, DocumentedFile):
                 (place / step.name).write_text(step.text)
             else:
                 command = step.command.replace("clinic.example", "clinic.example --listen 127.0.0.1:0")
                 step.require_shown(terminal.type(command))
                 if command == "comity node start --detach":
-                    list_columns(PAGE, place / "comity/policy.toml")
+                    add_column_allowlist(PAGE, place / "comity/policy.toml")
         block = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
         (place / "script.py").write_text(SCRIPT.format(block=block))
         assert "['days']" in terminal.type("python script.py")

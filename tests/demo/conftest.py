@@ -35,6 +35,6 @@ def served() -> Iterator[ServedDemo]:
     """Run the demo until everything was shown and its nodes are left running."""
     # Beside other tests, the story can come close to the time limit of one test. Each of its waits has its own limit.
     faulthandler.cancel_dump_traceback_later()
-    demo = ServedDemo.started()
+    demo = ServedDemo.start()
     yield demo
     demo.remove()

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from admission import PAGE, REGISTRY, Admission
 from comity.node.client import NodeClient
-from demo_main.nodes import until
-from houses import short_folder
+from demo_main.nodes import poll_until
+from in_process_nodes import create_short_temp_dir
+from join_walkthrough import GUIDE_PATH, REGISTRY, JoinWalkthrough
 from quick_terminal import QuickTerminal
 from served_demo import ServedDemo
 from terminal import Terminal
-from transcripts import Typed, steps_of
+from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("demo")]
 
@@ -71,7 +71,7 @@ owners clinic-north.example, clinic-south.example, registry.example
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         folder.chmod(0o755)
         mail = folder / "mail"
         mail.mkdir()
@@ -82,15 +82,17 @@ def place() -> Iterator[Path]:
 
 def test_a_fourth_organization_joins_as_the_page_says(served: ServedDemo, place: Path) -> None:
     assert served.running, "the demo has ended: the test that looks at its end comes after this one"
-    assert str(PAGE) in "".join(served.told)
+    assert str(GUIDE_PATH) in "".join(served.told)
     contact, *members = (Terminal(place, str(served.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS))
     with closing(QuickTerminal(place / "east")) as you:
         names = {"study": "'survival study'"}
-        Admission(you, you.folder / "node", contact, members, place / "mail", names).follow(first_step=False)
+        JoinWalkthrough(you, you.folder / "node", contact, members, place / "mail", names).run_guide(
+            first_step=False
+        )
         (you.folder / "definitions.py").write_text(DEFINITIONS)
         you.type(f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={served.place}/exchange")
-        for step in steps_of(FIRST_STEP):
-            assert isinstance(step, Typed)
+        for step in iter_page_steps(FIRST_STEP):
+            assert isinstance(step, DocumentedCommand)
             step.require_shown(you.type(step.command))
         decided_by_four(you, served.place)
 
@@ -103,7 +105,9 @@ def decided_by_four(newcomer: Terminal, demo: Path) -> None:
         for name in (DRAFTER, *MEMBERS)
     ]
     for client in (east, *members):
-        until(lambda reader=client: reader.get_status()["reachable"] == 4, 60, "all four to be connected")
+        poll_until(
+            lambda reader=client: reader.get_status()["reachable"] == 4, 60, "all four to be connected"
+        )
         said = client.get_status()
         assert (said["epoch"], said["quorum"]) == (4, 3)
     (decision,) = [row for row in east.list_decisions() if row["member"] == REGISTRY]

@@ -15,9 +15,9 @@ import pytest
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
-from demo_main.officer import browser_program
-from demo_main.story import CLAIMS
-from postgresql import control_program
+from demo_main.officer import find_browser
+from demo_main.story import REQUIRED_CHECKS
+from postgresql_server import find_pg_ctl
 from served_demo import ServedDemo
 
 pytestmark = pytest.mark.slow
@@ -131,8 +131,8 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
 
 @pytest.mark.xdist_group("demo")
 def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) -> None:
-    status = served.end()
-    told, said, place = "".join(served.told), served.said(), served.place
+    status = served.stop()
+    told, said, place = "".join(served.told), served.parse_result(), served.place
     assert status == 0, told
     assert f"comity verify {place}/results/survival.bundle" in told
     assert said["organizations"] == 4
@@ -144,8 +144,8 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert said["rows_released"] == 86 + 131
     assert {name: said[name] for name in TRUE} == dict.fromkeys(TRUE, True)
     quoted = ("software_tpm_quoted",) if shutil.which("swtpm") else ()
-    in_engine = ("restricted_in_postgresql",) if control_program() else ()
-    assert said["claims"] == dict.fromkeys((*CLAIMS, *quoted, *in_engine), True)
+    in_engine = ("restricted_in_postgresql",) if find_pg_ctl() else ()
+    assert said["claims"] == dict.fromkeys((*REQUIRED_CHECKS, *quoted, *in_engine), True)
     assert len(said["phases"]) >= 10
     for name in TRUE:
         proof = said["proof"][name]
@@ -158,8 +158,8 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert said["lineage_records"] == report.records
     assert [target["asset"] for target in report.targets] == ["institute.example/survival"]
     # As in the tests of the page: where no browser is, the officer has used the command.
-    pictures = ("curves.png", "lineage.png", *(("approval.png", "result.png") if browser_program() else ()))
-    assert ("approves in the web UI" in " ".join(told.split())) == bool(browser_program())
+    pictures = ("curves.png", "lineage.png", *(("approval.png", "result.png") if find_browser() else ()))
+    assert ("approves in the web UI" in " ".join(told.split())) == bool(find_browser())
     for picture in pictures:
         assert (bundle.parent / picture).read_bytes().startswith(b"\x89PNG")
     assert processes_naming(str(place)) == []

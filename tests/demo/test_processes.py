@@ -15,9 +15,9 @@ import pytest
 
 from comity.node.dev.lifeline import GRACE_PERIOD_S, build_lifeline_command, signal_process_group
 from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
-from demo_main.accounts import Account, choose_accounts, may_read
+from demo_main.accounts import Account, can_read, choose_accounts
 from demo_main.processes import DemoError, Supervisor
-from demo_main.runs import WITH_FITS, WITHOUT_THREADS
+from demo_main.runs import PRELOADED_WITH_LIFELINES, SINGLE_THREAD_ENV
 
 ENV = {"PATH": "/usr/bin:/bin"}
 LINUX_ONLY = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has pidfd_open")
@@ -30,7 +30,7 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Supervisor]:
     monkeypatch.setattr("comity.node.dev.processes.GRACE_PERIOD_S", 0.1)
     supervisor = Supervisor()
     yield supervisor
-    supervisor.end_all()
+    supervisor.stop_all()
 
 
 def start(supervisor: Supervisor, folder: Path, script: str) -> ChildProcess:
@@ -59,7 +59,7 @@ def wait_for_end(pid: int, within_s: float = 3 * GRACE_PERIOD_S) -> None:
 def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)
     child = int(running.read_line(10))
-    supervisor.end_all()
+    supervisor.stop_all()
     wait_for_end(child)
     assert running.process.poll() == -signal.SIGKILL
 
@@ -155,7 +155,7 @@ def test_a_program_has_ended_when_the_demo_has(supervisor: Supervisor, tmp_path:
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(supervisor.run, argv, Account(), ENV, tmp_path, 60)
         pid = int((tmp_path / "pid").read_text())
-        supervisor.end_all()
+        supervisor.stop_all()
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
         assert running.result().status == -signal.SIGKILL
@@ -163,7 +163,7 @@ def test_a_program_has_ended_when_the_demo_has(supervisor: Supervisor, tmp_path:
 
 def test_nothing_starts_after_the_end(tmp_path: Path) -> None:
     supervisor = Supervisor()
-    supervisor.end_all()
+    supervisor.stop_all()
     with pytest.raises(DemoError, match="shutting down"):
         supervisor.run(["/bin/true"], Account(), ENV, tmp_path, 1)
 
@@ -174,14 +174,14 @@ def test_accounts_cannot_look_into_each_others_folders(tmp_path: Path) -> None:
         if not folder.stat().st_mode & 0o001 and os.geteuid() == 0 and folder != Path("/"):
             folder.chmod(0o711)
     accounts = choose_accounts(("one", "two"), tmp_path)
-    places = {name: account.folder(tmp_path / name) for name, account in accounts.by_name.items()}
+    places = {name: account.create_folder(tmp_path / name) for name, account in accounts.by_name.items()}
     for name, account in accounts.by_name.items():
-        account.file(places[name] / "secret", b"of " + name.encode())
+        account.write_file(places[name] / "secret", b"of " + name.encode())
     one, two = accounts.by_name["one"], accounts.by_name["two"]
-    assert may_read(one, places["one"] / "secret")
+    assert can_read(one, places["one"] / "secret")
     if accounts.separate:
-        assert not may_read(two, places["one"])
-        assert not may_read(one, places["two"] / "secret")
+        assert not can_read(two, places["one"])
+        assert not can_read(one, places["two"] / "secret")
     else:
         assert places["one"].stat().st_mode & 0o077 == 0
         assert "0700" in accounts.sentence
@@ -190,10 +190,10 @@ def test_accounts_cannot_look_into_each_others_folders(tmp_path: Path) -> None:
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.12 is the first to count threads at a fork")
 def test_a_worker_has_no_threads_when_it_forks() -> None:
     # Asked for as an error, this warning is lost, because fork() cannot raise it: so it has to be printed.
-    program = f"import os, {', '.join(WITH_FITS)}; os.fork() or os._exit(0)"
+    program = f"import os, {', '.join(PRELOADED_WITH_LIFELINES)}; os.fork() or os._exit(0)"
     done = subprocess.run(
         [sys.executable, "-P", "-W", "always:This process:DeprecationWarning", "-c", program],
-        env=ENV | WITHOUT_THREADS,
+        env=ENV | SINGLE_THREAD_ENV,
         capture_output=True,
         text=True,
         check=False,

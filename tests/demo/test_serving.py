@@ -13,20 +13,20 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import equip, step, submit
+from api_calls import build_step_request, publish_automation_credential, submit_step
 from comity.node.client import StepMeasurement
 from demo_main.accounts import Account
-from demo_main.commands import Commands
-from demo_main.founding import PURPOSE, issue
-from demo_main.nodes import Node
-from demo_main.organizations import ACCOUNTS, Cast, Organization
-from demo_main.phases_work import give_approval
+from demo_main.commands import CommandRunner
+from demo_main.founding import PURPOSE, issue_person_credential
+from demo_main.nodes import NodeProcess
+from demo_main.organizations import ACCOUNTS, Organization, Participants
+from demo_main.phases_work import approve_as_officer
 from demo_main.processes import DemoError, Supervisor
-from demo_main.serving import bring_back, program_within
-from demo_main.stage import Stage
-from demo_main.story import Story
-from houses import found, inhabited, short_folder
-from world import NORTH, SOUTH
+from demo_main.serving import restart_stopped_nodes, write_wrapper_script
+from demo_main.stage import DemoState
+from demo_main.story import DemoReporter
+from in_process_nodes import create_coalition, create_short_temp_dir, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
 
 DIGEST = "00" * 32
 MEASURED = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
@@ -52,15 +52,15 @@ class FakeNode:
         return {"ready": True}
 
 
-def stage_at(place: Path, out: io.StringIO, **nodes: FakeNode) -> Stage:
+def stage_at(place: Path, out: io.StringIO, **nodes: FakeNode) -> DemoState:
     supervisor = Supervisor()
-    cast_of = Cast.at(place, dict.fromkeys(ACCOUNTS, Account()))
-    return Stage(
+    cast_of = Participants.from_folder(place, dict.fromkeys(ACCOUNTS, Account()))
+    return DemoState(
         cast_of,
-        Story(out),
+        DemoReporter(out),
         supervisor,
-        Commands(supervisor),
-        cast(dict[str, Node], nodes),
+        CommandRunner(supervisor),
+        cast(dict[str, NodeProcess], nodes),
         {},
         pd.DataFrame(),
         place / "results",
@@ -69,7 +69,7 @@ def stage_at(place: Path, out: io.StringIO, **nodes: FakeNode) -> Stage:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
@@ -80,10 +80,12 @@ async def test_without_a_browser_the_officer_approves_by_the_command(
     """The key is made by the command as well, and lies in the officer's own folder."""
     # The coalition of this test has another name than the demo's.
     monkeypatch.setattr("demo_main.commands.STUDY", "")
-    async with inhabited(found(place, (NORTH, SOUTH))) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         north, south = houses[NORTH], houses[SOUTH]
-        await equip(north)
-        asked = await submit(north, step("pooled", context=MEASURED, purpose=PURPOSE, wait_s=0.5))
+        await publish_automation_credential(north)
+        asked = await submit_step(
+            north, build_step_request("pooled", context=MEASURED, purpose=PURPOSE, wait_s=0.5)
+        )
         assert asked.outcome == "defer"
         stage = stage_at(place, io.StringIO())
         officer = stage.cast.officer
@@ -92,36 +94,38 @@ async def test_without_a_browser_the_officer_approves_by_the_command(
         officer.organization.home.symlink_to(south.home.path)
 
         def approve() -> str:
-            stage.commands.comity(officer.account, officer.place, "key", "new", officer.key)
+            stage.commands.run_comity(officer.account, officer.place, "key", "new", officer.key)
             asset = ("--asset", f"{NORTH}/pooled", "--purpose", PURPOSE)
-            issue(stage, officer, "--class", "data-protection-officer", "--action", "approve", *asset)
-            return give_approval(stage, asked.intent)
+            issue_person_credential(
+                stage, officer, "--class", "data-protection-officer", "--action", "approve", *asset
+            )
+            return approve_as_officer(stage, asked.intent)
 
         said = await trio.to_thread.run_sync(approve)
         assert "approves with `comity approve`" in said
-        decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
+        decided = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
         assert (decided.outcome, decided.intent) == ("execute", asked.intent)
 
 
 def test_only_what_was_taken_away_is_brought_back(tmp_path: Path) -> None:
     out = io.StringIO()
-    members = Cast.at(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
+    members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north, board = FakeNode(members.north, up=False), FakeNode(members.board)
     stage = stage_at(tmp_path, out, north=north, board=board)
-    bring_back(stage)
+    restart_stopped_nodes(stage)
     assert (north.starts, board.starts) == (["north"], [])
     assert "Clinic North is back: process 4711" in out.getvalue()
-    bring_back(stage)
+    restart_stopped_nodes(stage)
     assert north.starts == ["north"]
     assert "All nodes are already running." in out.getvalue()
 
 
 def test_a_node_that_does_not_come_up_ends_nothing(tmp_path: Path) -> None:
     out = io.StringIO()
-    members = Cast.at(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
+    members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north = FakeNode(members.north, up=False, comes_up=False)
     south = FakeNode(members.south, up=False)
-    bring_back(stage_at(tmp_path, out, north=north, south=south))
+    restart_stopped_nodes(stage_at(tmp_path, out, north=north, south=south))
     assert "the node of Clinic North is not ready" in out.getvalue()
     assert "Clinic South is back" in out.getvalue()
 
@@ -131,7 +135,7 @@ def test_a_command_is_given_as_its_organization(tmp_path: Path) -> None:
     stage = stage_at(place, io.StringIO())
     institute = stage.cast.institute
     institute.place.mkdir(parents=True)
-    program = program_within(stage, institute, own_view=False)
+    program = write_wrapper_script(stage, institute, own_view=False)
     done = subprocess.run(
         [program, "sh", "-c", 'pwd; printf "%s\\n" "$COMITY_HOME" "$1"', "sh", "a word; and more"],
         capture_output=True,

@@ -14,9 +14,19 @@ from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.outcome import convert_ranges_to_indices
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.envelope import SignedRecord
-from demo_main.phases_governing import changed_policy
-from stories import crossing, share
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World
+from demo_main.phases_governing import build_amended_policy
+from lineage_scenarios import build_crossing_input, copy_execution_records
+from memory_coalition import (
+    BOARD,
+    FOUR_MEMBERS,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    MemoryOrganization,
+)
 
 SITE = Path(__file__).parents[2] / "scripts/demo_main/site"
 STUDY = "survival_study"
@@ -26,30 +36,36 @@ RELEASED = ("time", "status", "sex", "ph.ecog", "age_decade")
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> MemoryCoalition:
     policy, taxonomy = read_policy(SITE / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
-    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
-    world.tell(world[NORTH].owner_policy(any_=("live", 0)))
-    world.tell(world[SOUTH].owner_policy(any_=("standing", START + YEAR)))
+    world = MemoryCoalition(FOUR_MEMBERS, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
+    world.distribute_records(world[NORTH].owner_policy(any_=("live", 0)))
+    world.distribute_records(world[SOUTH].owner_policy(any_=("standing", START + YEAR)))
     for name in (NORTH, SOUTH):
         assets = (f"{name}/**",)
-        world.tell(
+        world.distribute_records(
             world[name].credential(STEWARD, classes=("data-steward",), assets=assets, purposes=(STUDY,))
         )
     return world
 
 
-def columns_of(world: World, asset: str) -> tuple[str, ...]:
+def columns_of(world: MemoryCoalition, asset: str) -> tuple[str, ...]:
     return next(tuple(c.name for c in rule.columns) for rule in world.policy.assets if rule.pattern == asset)
 
 
 def ask(
-    world: World, member: Organization, asset: str, inputs: tuple[bytes, ...] = (), **more: Any
+    world: MemoryCoalition,
+    member: MemoryOrganization,
+    asset: str,
+    inputs: tuple[bytes, ...] = (),
+    **more: Any,
 ) -> tuple[SignedRecord, Any]:
     """File an intent for the study, with its evidence, and carry it to where it stands."""
     down, offered = more.pop("down", ()), more.pop("offered", ())
     columns = columns_of(world, "*/released") if asset == "released" else ()
-    crossings = more.pop("crossings", (crossing(member.name, **PATIENTS),) if asset == "released" else ())
+    crossings = more.pop(
+        "crossings", (build_crossing_input(member.name, **PATIENTS),) if asset == "released" else ()
+    )
     name, items = f"{member.name}/{asset}", (OutputPartition(generation=1),)
     group = PartitionGroup(
         asset=name,
@@ -64,28 +80,32 @@ def ask(
 
 
 def made(
-    world: World, member: Organization, asset: str, inputs: tuple[bytes, ...] = (), **more: Any
+    world: MemoryCoalition,
+    member: MemoryOrganization,
+    asset: str,
+    inputs: tuple[bytes, ...] = (),
+    **more: Any,
 ) -> SignedRecord:
     _, tracked = ask(world, member, asset, inputs, **more)
     assert tracked.status == "permitted", (tracked.causes, tracked.needs)
-    return member.actuate(tracked.permit.record)
+    return member.record_materialization(tracked.permit.record)
 
 
-def by_steward(clinic: Organization) -> dict[str, Any]:
+def by_steward(clinic: MemoryOrganization) -> dict[str, Any]:
     """What makes an intent one that a clinic's data steward has asked for."""
     return {"who": STEWARD, "offered": (clinic.ticket(STEWARD, ["released"]),)}
 
 
-def released(world: World) -> tuple[bytes, ...]:
+def released(world: MemoryCoalition) -> tuple[bytes, ...]:
     found = []
     for name in (NORTH, SOUTH):
         found.append(made(world, world[name], "released", **by_steward(world[name])).id)
-        share(world, name, INSTITUTE)
+        copy_execution_records(world, name, INSTITUTE)
     return tuple(found)
 
 
-def tell_of_officer(world: World, who: str, asset: str) -> None:
-    world.tell(
+def tell_of_officer(world: MemoryCoalition, who: str, asset: str) -> None:
+    world.distribute_records(
         world[SOUTH].credential(
             who,
             classes=("data-protection-officer",),
@@ -96,20 +116,20 @@ def tell_of_officer(world: World, who: str, asset: str) -> None:
     )
 
 
-def pooled(world: World, inputs: tuple[bytes, ...]) -> SignedRecord:
+def pooled(world: MemoryCoalition, inputs: tuple[bytes, ...]) -> SignedRecord:
     intent, tracked = ask(world, world[INSTITUTE], "pooled", inputs)
     assert tracked.status == "deferred"
     assert [need.parameters for need in tracked.needs] == [{"class": "data-protection-officer"}]
     again = approved(world, intent, "officer/4d11")
     assert again.standing == "permitted", (again.causes, again.needs)
-    return world[INSTITUTE].actuate(again.permit.record)
+    return world[INSTITUTE].record_materialization(again.permit.record)
 
 
-def approved(world: World, intent: SignedRecord, who: str) -> Any:
+def approved(world: MemoryCoalition, intent: SignedRecord, who: str) -> Any:
     """Where an intent of the institute stands after somebody of Clinic South has approved it."""
-    world.tell(world[SOUTH].approve(who, intent))
+    world.distribute_records(world[SOUTH].approve(who, intent))
     requester, now = world[INSTITUTE].requester, START + 2
-    world.carry(requester, requester.handle(now, RevoteRequested(intent.id)), now, frozenset())
+    world.dispatch_effects(requester, requester.handle(now, RevoteRequested(intent.id)), now, frozenset())
     return requester.get_tracked_intent(intent.id)
 
 
@@ -119,7 +139,7 @@ def test_the_rules_have_no_problems() -> None:
     assert run_on_deep_stack(lambda: source.lint_rules(taxonomy)) == ()
 
 
-def test_released_is_restricted(world: World) -> None:
+def test_released_is_restricted(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
     (claim,) = tracked.permit.body.claims
     columns = columns_of(world, "*/released")
@@ -128,33 +148,35 @@ def test_released_is_restricted(world: World) -> None:
     assert (obligation.code, obligation.parameters) == ("min_group_rows", {"column": "inst", "rows": 5})
 
 
-def test_nothing_is_released_that_nobody_has_asked_for(world: World) -> None:
+def test_nothing_is_released_that_nobody_has_asked_for(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[NORTH], "released")
     assert tracked.status == "refused"
     assert "nobody_asked" in {cause.code for cause in tracked.causes}
 
 
-def test_health_data_stays_home(world: World) -> None:
-    _, tracked = ask(world, world[INSTITUTE], "enrolment", crossings=(crossing(SOUTH, **PATIENTS),))
+def test_health_data_stays_home(world: MemoryCoalition) -> None:
+    _, tracked = ask(
+        world, world[INSTITUTE], "enrolment", crossings=(build_crossing_input(SOUTH, **PATIENTS),)
+    )
     assert tracked.status == "refused"
     assert {cause.code for cause in tracked.causes} == {"health_data_leaves_home"}
 
 
 @pytest.mark.slow
-def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: World) -> None:
+def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: MemoryCoalition) -> None:
     tell_of_officer(world, "officer/4d11", "pooled")
     pool = pooled(world, released(world))
     assert pool.header.governance is not None
     assert set(pool.header.governance.owners) == {NORTH, SOUTH, INSTITUTE}
     for name in (NORTH, SOUTH):
-        world.tell(world[name].transition(f"{INSTITUTE}/survival", purpose=STUDY))
+        world.distribute_records(world[name].transition(f"{INSTITUTE}/survival", purpose=STUDY))
     survival = made(world, world[INSTITUTE], "survival", (pool.id,))
     assert survival.header.governance is not None
     assert survival.header.governance.owners == (INSTITUTE,)
 
 
 @pytest.mark.slow
-def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: World) -> None:
+def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: MemoryCoalition) -> None:
     tell_of_officer(world, "officer/other", "survival")
     intent, _ = ask(world, world[INSTITUTE], "pooled", released(world))
     again = approved(world, intent, "officer/other")
@@ -165,7 +187,7 @@ def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: Worl
 
 
 @pytest.mark.slow
-def test_an_agent_stays_inside_its_delegation(world: World) -> None:
+def test_an_agent_stays_inside_its_delegation(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     operator = institute.credential(
         "operator/7f3a",
@@ -181,7 +203,7 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
         assets=(f"{INSTITUTE}/drafts/**",),
         delegations=0,
     )
-    world.tell(operator, agent)
+    world.distribute_records(operator, agent)
     inputs = released(world)
 
     def as_agent(asset: str) -> Any:
@@ -195,7 +217,7 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> None:
+def test_one_member_down_decides_and_a_live_owner_down_defers(world: MemoryCoalition) -> None:
     inputs = released(world)
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))
     assert tracked.status == "permitted"
@@ -206,13 +228,13 @@ def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> N
     assert tracked.status == "permitted"
 
 
-def test_outcomes_wait_for_a_review_by_the_clinic(world: World) -> None:
+def test_outcomes_wait_for_a_review_by_the_clinic(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
     assert tracked.status == "deferred"
     assert [(need.code, need.parameters) for need in tracked.needs] == [("code_review", {"member": SOUTH})]
 
 
-def test_without_a_measured_context_nothing_is_made(world: World) -> None:
+def test_without_a_measured_context_nothing_is_made(world: MemoryCoalition) -> None:
     intent = world[NORTH].intent("follow_up", purpose=STUDY)
     tracked = world.decide(intent)
     assert tracked.status == "deferred"
@@ -220,10 +242,10 @@ def test_without_a_measured_context_nothing_is_made(world: World) -> None:
 
 
 def test_the_rule_that_a_clinic_adds_leaves_small_counts_out_of_drafts(tmp_path: Path) -> None:
-    for name, content in changed_policy().items():
+    for name, content in build_amended_policy().items():
         (tmp_path / name).write_bytes(content)
     policy, taxonomy = read_policy(tmp_path / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
-    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
+    world = MemoryCoalition(FOUR_MEMBERS, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
     _, tracked = ask(world, world[INSTITUTE], "drafts/events")
     (claim,) = tracked.permit.body.claims
     assert [(each.code, dict(each.parameters)) for each in claim.obligations] == [

@@ -4,51 +4,51 @@ from __future__ import annotations
 
 import io
 
-from demo_main.story import CLAIMS, Story
+from demo_main.story import REQUIRED_CHECKS, DemoReporter
 
 
-def told(*without: str) -> Story:
-    story = Story(io.StringIO())
-    for name in CLAIMS:
+def told(*without: str) -> DemoReporter:
+    story = DemoReporter(io.StringIO())
+    for name in REQUIRED_CHECKS:
         if name not in without:
-            story.claim(name, {"seen": True}, records={"record": "00"}, runs={"run": "1"})
+            story.record_check(name, {"seen": True}, records={"record": "00"}, runs={"run": "1"})
     return story
 
 
 def test_a_demo_is_complete_when_everything_was_seen() -> None:
-    assert told().complete
-    assert list(told().missing()) == []
+    assert told().is_complete
+    assert list(told().list_failed_checks()) == []
 
 
 def test_what_was_never_stated_is_missing() -> None:
     story = told("curves_equal")
-    assert not story.complete
-    assert list(story.missing()) == ["curves_equal"]
+    assert not story.is_complete
+    assert list(story.list_failed_checks()) == ["curves_equal"]
 
 
 def test_a_claim_that_needs_a_program_is_absent_without_it_and_counts_with_it() -> None:
     story = told()
-    assert "software_tpm_quoted" not in story.outcomes()
-    story.claim("software_tpm_quoted", {"fresh": False})
-    assert (story.complete, story.missing()) == (False, ["software_tpm_quoted"])
+    assert "software_tpm_quoted" not in story.get_check_results()
+    story.record_check("software_tpm_quoted", {"fresh": False})
+    assert (story.is_complete, story.list_failed_checks()) == (False, ["software_tpm_quoted"])
 
 
 def test_one_look_that_fails_is_enough_and_is_named() -> None:
     out = io.StringIO()
-    story = Story(out)
-    story.claim("restricted", {"columns": True, "the right rows": True}, records={"north": "01"})
-    story.claim("restricted", {"columns": True, "the right rows": False}, records={"south": "02"})
+    story = DemoReporter(out)
+    story.record_check("restricted", {"columns": True, "the right rows": True}, records={"north": "01"})
+    story.record_check("restricted", {"columns": True, "the right rows": False}, records={"south": "02"})
     assert story.claims == {"restricted": False}
     assert "NOT OBSERVED: restricted: the right rows" in out.getvalue()
     assert story.proofs["restricted"].records == {"north": "01", "south": "02"}
-    story.claim("restricted", {"the right rows": True})
+    story.record_check("restricted", {"the right rows": True})
     assert story.claims == {"restricted": False}
 
 
 def test_phases_keep_what_was_said_and_how_long_they_took() -> None:
-    story = Story(io.StringIO())
-    with story.phase("one", "The first part"):
-        story.say("something was seen")
+    story = DemoReporter(io.StringIO())
+    with story.track_phase("one", "The first part"):
+        story.print_message("something was seen")
     (phase,) = story.phases
     assert (phase.name, phase.said) == ("one", ["something was seen"])
     assert phase.seconds >= 0

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 import trio
 
-from api_calls import equip, solo, step, submit
-from command_line import comity
+from api_calls import build_step_request, publish_automation_credential, run_solo_node, submit_step
+from command_line import run_comity
 from demo_main.tampering import copy_without_intent
-from older_stores import sql
+from older_stores import execute_sql
 
 pytestmark = pytest.mark.slow
 
@@ -18,14 +18,16 @@ pytestmark = pytest.mark.slow
 async def test_only_the_earlier_report_shows_the_removed_refusal(place):
     earlier, later, copy = place / "earlier", place / "later", place / "copy"
     place.mkdir()
-    async with solo(place) as house:
-        await equip(house)
-        refused = await submit(house, step("forbidden/a"))
-        await submit(house, step("plain/a"))
-        await trio.to_thread.run_sync(partial(comity, "audit", "--out", earlier, "--home", house.home.path))
+    async with run_solo_node(place) as house:
+        await publish_automation_credential(house)
+        refused = await submit_step(house, build_step_request("forbidden/a"))
+        await submit_step(house, build_step_request("plain/a"))
+        await trio.to_thread.run_sync(
+            partial(run_comity, "audit", "--out", earlier, "--home", house.home.path)
+        )
         copy_without_intent(house.home.path, copy, bytes.fromhex(refused.intent))
-    assert comity("audit", "--out", later, "--home", copy, "--json").json["totals"] == {"execute": 1}
-    assert comity("verify", later, "--json").json["missing"] == []
-    missing = comity("verify", later, "--after", earlier, "--json", status=1).json["missing"]
-    ((refusal,),) = sql(house.home.store, "SELECT id FROM records WHERE kind = 'refusal'")
+    assert run_comity("audit", "--out", later, "--home", copy, "--json").json["totals"] == {"execute": 1}
+    assert run_comity("verify", later, "--json").json["missing"] == []
+    missing = run_comity("verify", later, "--after", earlier, "--json", status=1).json["missing"]
+    ((refusal,),) = execute_sql(house.home.store, "SELECT id FROM records WHERE kind = 'refusal'")
     assert any(refusal.hex() in each for each in missing), missing

@@ -10,12 +10,12 @@ import pytest
 
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.metrics import Metrics
-from houses import found, inhabited, short_folder
-from machine_tools import ROOT, said_by, tool
-from metrics_read import scraped
-from page_commands import commands_in, problems_in
-from waiting import Wait
-from world import NORTH, SOUTH
+from doc_commands import extract_commands, find_invalid_commands
+from in_process_nodes import create_coalition, create_short_temp_dir, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
+from metrics_scraper import scrape_metrics
+from system_tools import ROOT, require_tool, run_tool
+from waiting import PollTimer
 
 ALERTS = ROOT / "deploy/alerts.yaml"
 CASES = Path(__file__).parent / "alerts_test.yaml"
@@ -25,7 +25,7 @@ PROMETHEUS_OWN = {"up"}
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
@@ -59,12 +59,12 @@ def runbook(rule: str) -> str:
 
 
 def promtool() -> str:
-    return tool("promtool", "prometheus")
+    return require_tool("promtool", "prometheus")
 
 
 @pytest.mark.slow
 def test_prometheus_takes_the_rules() -> None:
-    said = said_by(promtool(), "check", "rules", ALERTS)
+    said = run_tool(promtool(), "check", "rules", ALERTS)
     assert f"{len(rules())} rules found" in said
 
 
@@ -72,7 +72,7 @@ def test_prometheus_takes_the_rules() -> None:
 def test_each_alert_fires_when_it_should_and_not_else(tmp_path: Path) -> None:
     cases = tmp_path / "cases.yaml"
     cases.write_text(CASES.read_text().replace("[ALERTS]", f"[{ALERTS}]"))
-    assert "SUCCESS" in said_by(promtool(), "test", "rules", cases)
+    assert "SUCCESS" in run_tool(promtool(), "test", "rules", cases)
 
 
 def test_each_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
@@ -92,8 +92,8 @@ def test_every_alert_says_how_much_it_hurts_and_which_page_helps() -> None:
 
 
 def test_the_page_says_what_to_do_by_commands_that_exist() -> None:
-    assert commands_in(PAGE)[0].startswith("comity node doctor")
-    assert problems_in(PAGE) == []
+    assert extract_commands(PAGE)[0].startswith("comity node doctor")
+    assert find_invalid_commands(PAGE) == []
 
 
 def test_rules_name_series_of_this_version_alone() -> None:
@@ -106,11 +106,11 @@ def test_rules_name_series_of_this_version_alone() -> None:
 
 @pytest.mark.slow
 async def test_a_node_serves_every_series_that_a_rule_names(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH))) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         home: NodeDirectory = houses[NORTH].home
-        wait, last_read = Wait(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
-        while (said := await scraped(home)).get(last_read, 0) <= 0:
-            await wait.let_run()
+        wait, last_read = PollTimer(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
+        while (said := await scrape_metrics(home)).get(last_read, 0) <= 0:
+            await wait.pause_async()
         assert {name for name, _ in said} >= series_named() - PROMETHEUS_OWN
         assert ("comity_asks_declined_total", (("code", "clock"),)) in said
         now = said["comity_clock_timestamp_seconds", ()]

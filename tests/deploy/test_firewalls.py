@@ -9,11 +9,11 @@ import tomllib
 import pytest
 
 from comity_process import DEVNULL, PIPE, ComityProcess
-from firewalls import Network
-from houses import environment, short_folder
+from firewalls import IsolatedNetwork
+from in_process_nodes import build_clean_environment, create_short_temp_dir
 from softhsm import make_token
-from tinyproxy import PASSWORD, USER, tinyproxy_command
-from waiting import Wait
+from tinyproxy import PASSWORD, USER, build_tinyproxy_command
+from waiting import PollTimer
 
 pytestmark = pytest.mark.slow
 
@@ -50,11 +50,11 @@ class Site:
     """An organization, whose commands all run on its host."""
 
     def __init__(self, network, place, name, **variables):
-        self.network, self.host, self.member = network, network.host(), f"{name}.example"
+        self.network, self.host, self.member = network, network.add_host(), f"{name}.example"
         self.folder = place / name
         self.folder.mkdir()
         proxies = dict.fromkeys(("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"), "")
-        self.variables = {k: v for k, v in environment().items() if k not in proxies}
+        self.variables = {k: v for k, v in build_clean_environment().items() if k not in proxies}
         self.variables |= {"COMITY_HOME": str(self.folder / "node"), "COLUMNS": "300", **variables}
 
     def begin(self, command, stderr=PIPE):
@@ -80,7 +80,7 @@ class Site:
         assert "is ready" in self.node.stdout.readline(), (self.folder / "node.log").read_text()
 
     def until(self, command, condition):
-        wait = Wait(WITHIN_S)
+        wait = PollTimer(WITHIN_S)
         while not condition(said := json.loads(self.type(f"{command} --json"))):
             wait.pause(said)
         return said
@@ -96,7 +96,7 @@ class Site:
         return tomllib.loads((self.folder / "node/card.toml").read_text())["organization_key"]["public"]
 
     def reaches(self, other, port):
-        words = self.host.within(sys.executable, "-S", "-c", CONNECT, other.host.address, str(port))
+        words = self.host.wrap_command(sys.executable, "-S", "-c", CONNECT, other.host.address, str(port))
         return subprocess.run(words, capture_output=True, check=False).returncode == 0
 
 
@@ -137,10 +137,12 @@ def step(site):
 
 
 def test_four_organizations_with_one_open_port_join_decide_change_a_policy_and_are_verified():
-    with short_folder() as place, Network() as network:
+    with create_short_temp_dir() as place, IsolatedNetwork() as network:
         proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
-        command = tinyproxy_command(place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT])
-        network.start(network.bridge.within(*command), "Accepting connections")
+        command = build_tinyproxy_command(
+            place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
+        )
+        network.start(network.bridge.wrap_command(*command), "Accepting connections")
         token, variables = make_token(place / "hsm", "p256")
         institute, registry = Site(network, place, "institute"), Site(network, place, "registry")
         north, south = (
@@ -148,10 +150,10 @@ def test_four_organizations_with_one_open_port_join_decide_change_a_policy_and_a
             Site(network, place, "south", HTTPS_PROXY=proxy),
         )
         sites = (institute, north, south, registry)
-        institute.host.firewall(port=PORT)
-        north.host.firewall()
-        south.host.firewall(only_to=network.bridge)
-        registry.host.firewall()
+        institute.host.enable_firewall(port=PORT)
+        north.host.enable_firewall()
+        south.host.enable_firewall(only_to=network.bridge)
+        registry.host.enable_firewall()
 
         institute.type(f"init {institute.member} --address {institute.host.address}:{PORT}")
         north.type(f"init {north.member} --address none --organization-key '{token}'")

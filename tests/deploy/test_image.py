@@ -28,12 +28,12 @@ from packaging.utils import canonicalize_name
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, parse_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.toml_document import parse_toml
-from command_line import problem_of
-from houses import environment, found, short_folder
-from machine_tools import ROOT, cannot, tool
-from ports import free_ports
+from command_line import find_usage_error
+from in_process_nodes import build_clean_environment, create_coalition, create_short_temp_dir
+from memory_coalition import NORTH
+from ports import find_free_ports
+from system_tools import ROOT, require_tool, skip_or_fail_in_ci
 from wheelhouse.packages import brought
-from world import NORTH
 
 FILE = ROOT / "deploy/Dockerfile"
 IGNORED = ROOT / "deploy/Dockerfile.dockerignore"
@@ -74,7 +74,7 @@ $2 is where Python is: below /root others would not reach it.
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
@@ -147,12 +147,12 @@ def words_of(instruction: str) -> list[str]:
 def contained(writable: Path, words: list[str]) -> list[str]:
     """A command line that runs the words without root, in a world that is read-only but for one folder."""
     if os.geteuid() != 0:
-        cannot("a world that is read-only needs root to be made")
-    unshare = tool("unshare", "util-linux")
-    tool("setpriv", "util-linux")
+        skip_or_fail_in_ci("a world that is read-only needs root to be made")
+    unshare = require_tool("unshare", "util-linux")
+    require_tool("setpriv", "util-linux")
     tried = subprocess.run([unshare, "-m", "true"], capture_output=True, text=True, check=False)
     if tried.returncode:
-        cannot(f"no mount namespace can be made here: {tried.stderr.strip()}")
+        skip_or_fail_in_ci(f"no mount namespace can be made here: {tried.stderr.strip()}")
     return [unshare, "-m", "sh", "-c", ENTER, "sh", str(writable), sys.base_prefix, *words]
 
 
@@ -160,11 +160,13 @@ def contained(writable: Path, words: list[str]) -> list[str]:
 def test_what_it_runs_needs_neither_root_nor_a_second_place_to_write_and_becomes_healthy(place: Path) -> None:
     volume = place / "volume"
     volume.mkdir()
-    home = found(volume, (NORTH,))[NORTH]
+    home = create_coalition(volume, (NORTH,))[NORTH]
     place.chmod(0o755)
     for path in (volume, *volume.rglob("*")):
         shutil.chown(path, NOBODY, NOBODY)
-    around = environment(COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1")
+    around = build_clean_environment(
+        COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1"
+    )
     around["PATH"] = f"{Path(sys.executable).parent}:{around['PATH']}"
     check = contained(volume, ["sh", "-c", last("HEALTHCHECK").partition("CMD ")[2]])
 
@@ -177,7 +179,7 @@ def test_what_it_runs_needs_neither_root_nor_a_second_place_to_write_and_becomes
 
     first = contained(volume, ["sh", "-c", "comity --version"])
     if subprocess.run(first, env=around, capture_output=True, check=False).returncode:
-        cannot("a user without rights does not reach this Python, or this folder")
+        skip_or_fail_in_ci("a user without rights does not reach this Python, or this folder")
     assert tried(volume / "there") == 0
     assert tried(place / "elsewhere") != 0
     assert tried(place.with_name("cy-elsewhere")) != 0
@@ -227,12 +229,12 @@ def link_image_packages(prefix: Path) -> None:
 def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: Path) -> None:
     user = int(last("USER").partition(":")[0])
     if user in {entry.pw_uid for entry in pwd.getpwall()}:
-        cannot(f"user {user} has a passwd entry on this machine")
+        skip_or_fail_in_ci(f"user {user} has a passwd entry on this machine")
     volume, prefix = place / "volume", place / "opt"
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
     assert init.removeprefix("comity ") in (ROOT / "docs/operate.md").read_text()
     probes = {shlex.join(NODE[key]["exec"]["command"]) for key in NODE if key.endswith("Probe")}
-    partners, workers, page = (f"127.0.0.1:{port}" for port in free_ports(3))
+    partners, workers, page = (f"127.0.0.1:{port}" for port in find_free_ports(3))
     settings = {
         "init": re.sub(r"\S+:4001", partners, init),
         "listen": {"workers": workers, "page": page},
@@ -279,7 +281,7 @@ def test_one_pod_has_the_volume_and_runs_as_the_image_does() -> None:
 
 def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
-    assert not problem_of(init)
+    assert not find_usage_error(init)
     settings = "\n".join([f'member = "{NORTH}"', f'node = "spiffe://{NORTH}/node/n1"', *EXAMPLES[-3:]])
     config = parse_config(parse_toml(settings, CONFIG_BYTES_MAX, "node.toml"))
     words = shlex.split(init)
@@ -297,16 +299,18 @@ def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
 
 @pytest.mark.slow
 def test_the_pod_waits_for_its_directory_and_starts_after_fs_group_has_opened_the_keys() -> None:
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         volume = place / "volume"
         volume.mkdir()
-        home = found(volume, (NORTH,))[NORTH]
+        home = create_coalition(volume, (NORTH,))[NORTH]
         place.chmod(0o755)
         # The kubelet does this for fsGroup. The root of the volume stays with root.
         for path in (volume, *volume.rglob("*")):
             shutil.chown(path, 0 if path == volume else NOBODY, POD["securityContext"]["fsGroup"])
             path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
-        around = environment(COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1")
+        around = build_clean_environment(
+            COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1"
+        )
         around["PATH"] = f"{Path(sys.executable).parent}:{around['PATH']}"
 
         def start(words: list[str]) -> Any:

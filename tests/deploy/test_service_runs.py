@@ -25,10 +25,10 @@ import pytest
 
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.metrics_catalog import METRICS, PROCESS_METRICS
-from houses import found, short_folder
-from machine_tools import ROOT, cannot, tool
-from metrics_read import http_get
-from world import NORTH
+from in_process_nodes import create_coalition, create_short_temp_dir
+from memory_coalition import NORTH
+from metrics_scraper import send_raw_http_request
+from system_tools import ROOT, require_tool, skip_or_fail_in_ci
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ class Machine:
 
     def line(self, *words: str) -> list[str]:
         around = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
-        return [tool("nsenter", "util-linux"), "--target", str(self.first), "--all", *around, *words]
+        return [require_tool("nsenter", "util-linux"), "--target", str(self.first), "--all", *around, *words]
 
     def run(self, *words: str, status: int = 0) -> str:
         ran = subprocess.run(self.line(*words), capture_output=True, text=True, timeout=START_S, check=False)
@@ -94,7 +94,7 @@ class Machine:
         home = NodeDirectory(Path(f"/proc/{self.first}/root{HOME}"))
         token = home.get_token_path("reader").read_text().strip()
         lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
-        status, text = http_get(str(home.socket), "\r\n".join([*lines, "", ""]))
+        status, text = send_raw_http_request(str(home.socket), "\r\n".join([*lines, "", ""]))
         assert status == HTTPStatus.OK
         return set(re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE))
 
@@ -169,10 +169,13 @@ def booted(process: subprocess.Popen[bytes], ear: socket.socket, console: Path) 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
     if os.geteuid() != 0:
-        cannot("a container with a systemd of its own needs root")
-    nspawn, unshare = tool("systemd-nspawn", "systemd-container"), tool("unshare", "util-linux")
+        skip_or_fail_in_ci("a container with a systemd of its own needs root")
+    nspawn, unshare = (
+        require_tool("systemd-nspawn", "systemd-container"),
+        require_tool("unshare", "util-linux"),
+    )
     with (
-        short_folder() as place,
+        create_short_temp_dir() as place,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear,
         control_groups() as groups,
         (place / "console").open("wb") as console,
@@ -180,7 +183,7 @@ def machine() -> Iterator[Machine]:
         place.chmod(0o755)
         for name in ("upper", "work", "root"):
             (place / name).mkdir()
-        written_into(place / "upper", found(place / "homes", (NORTH,))[NORTH].path)
+        written_into(place / "upper", create_coalition(place / "homes", (NORTH,))[NORTH].path)
         ear.bind(str(place / "notify"))
         binds = {"python": sys.base_prefix, "packages": sysconfig.get_path("purelib"), "source": str(ROOT)}
         options = ["--boot", "--quiet", "--register=no", "--keep-unit", "--link-journal=no", "--console=pipe"]

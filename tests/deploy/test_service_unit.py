@@ -26,10 +26,10 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.systemd import SystemdNotifier
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
-from command_line import comity
-from houses import environment, found, short_folder
-from machine_tools import ROOT, said_by, tool
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import build_clean_environment, create_coalition, create_short_temp_dir
+from memory_coalition import NORTH
+from system_tools import ROOT, require_tool, run_tool
 
 UNIT = ROOT / "deploy/comity-node.service"
 EXPOSURE_MAX = 1.5
@@ -39,7 +39,7 @@ READY_S = 60.0
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
@@ -82,9 +82,9 @@ def root_with_the_unit(place: Path) -> Path:
 
 def test_systemd_takes_the_unit(place: Path) -> None:
     root = root_with_the_unit(place)
-    analyze = tool("systemd-analyze", "systemd")
+    analyze = require_tool("systemd-analyze", "systemd")
     # What it warns of goes to the error output with status 0: nothing may be said at all.
-    assert said_by(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
+    assert run_tool(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
 
 
 def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
@@ -98,8 +98,8 @@ def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
     program.parent.mkdir(parents=True)
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    analyze = tool("systemd-analyze", "systemd")
-    assert said_by(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
+    analyze = require_tool("systemd-analyze", "systemd")
+    assert run_tool(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
     assert "/var/lib" not in unit.read_text()
 
 
@@ -108,7 +108,7 @@ def test_init_and_doctor_advise_a_copy_that_the_node_cannot_edit(
 ) -> None:
     monkeypatch.chdir(place)
     home, root = NodeDirectory(place / "a node"), root_with_the_unit(place)
-    printed = comity("init", "clinic.example", "--closed", "--home", home.path).output
+    printed = run_comity("init", "clinic.example", "--closed", "--home", home.path).output
     copy, enable = re.findall(r"sudo (.*)", printed)
     assert enable == "systemctl enable --now comity-node"
     units = root / "etc/systemd/system"
@@ -133,15 +133,15 @@ def test_a_unit_with_a_fault_is_told(place: Path) -> None:
     root = root_with_the_unit(place)
     copy = root / "etc/systemd/system" / UNIT.name
     copy.write_text(copy.read_text().replace("ProtectSystem=", "ProtectSytem="))
-    analyze = tool("systemd-analyze", "systemd")
-    assert "ProtectSytem" in said_by(analyze, "verify", "--man=no", f"--root={root}", UNIT.name, status=None)
+    analyze = require_tool("systemd-analyze", "systemd")
+    assert "ProtectSytem" in run_tool(analyze, "verify", "--man=no", f"--root={root}", UNIT.name, status=None)
 
 
 def test_the_unit_leaves_the_node_few_rights(place: Path) -> None:
     root = root_with_the_unit(place)
-    analyze = tool("systemd-analyze", "systemd")
+    analyze = require_tool("systemd-analyze", "systemd")
     words = ("security", "--offline=true", f"--root={root}", "--no-pager")
-    report = said_by(analyze, *words, f"--threshold={int(EXPOSURE_MAX * 10)}", UNIT.name)
+    report = run_tool(analyze, *words, f"--threshold={int(EXPOSURE_MAX * 10)}", UNIT.name)
     level = re.search(r"Overall exposure level for \S+: ([\d.]+)", report)
     assert level is not None, report
     assert float(level[1]) <= EXPOSURE_MAX
@@ -163,9 +163,9 @@ def test_the_unit_does_not_hammer_and_lets_a_commit_finish() -> None:
 
 
 def start(place: Path, **more: str) -> ComityProcess:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     words = ["node", "start", "--json", "--home", str(home.path), "--log-file", str(place / "log")]
-    return ComityProcess(words, environment(**more), stdout=PIPE, alone=True)
+    return ComityProcess(words, build_clean_environment(**more), stdout=PIPE, alone=True)
 
 
 @pytest.mark.slow

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 import trio
 
-from roads import Road
+from transport_harness import TransportHarness
 
 
 @pytest.fixture(params=["memory", "noise", "tls"])
-def road(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Road:
-    return Road(request.param, nursery)
+def road(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
+    return TransportHarness(request.param, nursery)
 
 
 @pytest.fixture
-def noise(nursery: trio.Nursery) -> Road:
-    return Road("noise", nursery)
+def noise(nursery: trio.Nursery) -> TransportHarness:
+    return TransportHarness("noise", nursery)

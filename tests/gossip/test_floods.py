@@ -20,8 +20,8 @@ from comity.gossip.invitees import derive_invitee_key
 from comity.gossip.libp2p_host import ACCEPT_PAUSE_S, ACCEPTS_MAX, HANDSHAKE_BYTES_MAX, READ_COST_BYTES
 from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.gossip.transport import Peer
-from floods import AT_ONCE, MANY, ONE, Flood, connect_from
-from roads import DEADLINE_S, Road, seed_of
+from floods import CONCURRENCY, MANY_SOURCES, SINGLE_SOURCE, Flood, connect_from
+from transport_harness import DEADLINE_S, TransportHarness, derive_seed
 
 
 async def echo(*words: Any) -> bytes:
@@ -34,11 +34,11 @@ def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
     gate.record_member_address("127.0.0.1")
     admitted = 0
     for now in range(10):  # noqa: B007  the gate reads it
-        admitted += sum(gate.try_admit_connection(source) for source in MANY * ATTEMPTS_MAX)
+        admitted += sum(gate.try_admit_connection(source) for source in MANY_SOURCES * ATTEMPTS_MAX)
         assert gate.try_admit_connection("127.0.0.1")
     assert admitted <= 2 * (HANDSHAKES_BURST + 9 * HANDSHAKES_PER_S)
     assert gate.try_admit_connection("127.0.0.2")
-    assert not gate.try_admit_connection(MANY[0])
+    assert not gate.try_admit_connection(MANY_SOURCES[0])
 
 
 def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_is_one() -> None:
@@ -56,22 +56,22 @@ def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_
 
 @pytest.mark.slow
 async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery: trio.Nursery) -> None:
-    road, seed = Road("noise", nursery), seed_of("guest")
+    road, seed = TransportHarness("noise", nursery), derive_seed("guest")
     north, south = await road.start("north", echo), await road.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
     inviter: Any = north.transport
     await nursery.start(inviter.receive, derive_invitee_key(seed), echo)
-    flood = Flood("handshakes", ONE, parse_address(north.peer.addresses[0])[2], north.key)
+    flood = Flood("handshakes", SINGLE_SOURCE, parse_address(north.peer.addresses[0])[2], north.key)
     began = trio.current_time()
     async with trio.open_nursery() as flooding:
         flooding.start_soon(flood.run)
         with trio.fail_after(8 * DEADLINE_S):
-            while flood.tried < 5 * AT_ONCE:
+            while flood.tried < 5 * CONCURRENCY:
                 await trio.lowlevel.checkpoint()
         south.transport.set_peers([north.peer])
         async with connect_to_inviter(seed, north.key, north.peer.addresses) as ask:
             assert await ask(b"here", timeout_s=DEADLINE_S) == b"here"
-        await south.sees(north)
+        await south.wait_for_peer(north)
         flooding.cancel_scope.cancel()
     assert (
         0 < flood.served <= ATTEMPTS_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - began)
@@ -80,7 +80,7 @@ async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery:
 
 @pytest.mark.slow
 async def test_connections_are_accepted_at_a_bounded_rate(nursery: trio.Nursery) -> None:
-    north = await Road("noise", nursery).start("north", echo)
+    north = await TransportHarness("noise", nursery).start("north", echo)
     port = parse_address(north.peer.addresses[0])[2]
     # All connections wait in the kernel before the node has a turn.
     socks = [trio.socket.socket() for _ in range(10 * ACCEPTS_MAX)]
@@ -96,9 +96,9 @@ async def test_connections_are_accepted_at_a_bounded_rate(nursery: trio.Nursery)
 
 
 async def test_a_handshake_without_an_end_is_cut(nursery: trio.Nursery) -> None:
-    north = await Road("noise", nursery).start("north", echo)
+    north = await TransportHarness("noise", nursery).start("north", echo)
     answers = b""
-    async with await connect_from(ONE[0], parse_address(north.peer.addresses[0])[2]) as stream:
+    async with await connect_from(SINGLE_SOURCE[0], parse_address(north.peer.addresses[0])[2]) as stream:
         await stream.send_all(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
         async for data in stream:
             answers += data

@@ -20,18 +20,18 @@ from comity.gossip.gossip import (
 from comity.gossip.transport import Peer
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
-from ears import TOPIC, Ear, echo, port, until_heard
-from roads import Road, Site
+from gossip_listeners import TOPIC, GossipRecorder, echo_payload, get_gossip, publish_until_received
+from transport_harness import TransportHarness, TransportNode
 
 
 @pytest.fixture(params=["memory", "noise"])
-def gossiping(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Road:
-    return Road(request.param, nursery)
+def gossiping(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
+    return TransportHarness(request.param, nursery)
 
 
-async def in_line(road: Road, *names: str) -> list[Site]:
+async def in_line(road: TransportHarness, *names: str) -> list[TransportNode]:
     """Nodes that all know each other, of which each is connected to the one before and the one after."""
-    sites = [await road.start(name, echo, topic=TOPIC) for name in names]
+    sites = [await road.start(name, echo_payload, topic=TOPIC) for name in names]
     for index, site in enumerate(sites):
         peers: list[Peer] = []
         for other_index, other in enumerate(sites):
@@ -42,47 +42,47 @@ async def in_line(road: Road, *names: str) -> list[Site]:
     if road.kind == "memory":
         for index, site in enumerate(sites):
             for other in sites[index + 2 :]:
-                road.network.separate(site.peer, other.peer)
+                road.network.disconnect_pair(site.peer, other.peer)
     for site, after in pairwise(sites):
-        await site.sees(after)
+        await site.wait_for_peer(after)
     return sites
 
 
 @pytest.mark.slow
-async def test_everyone_hears_over_others(gossiping: Road, nursery: trio.Nursery) -> None:
+async def test_everyone_hears_over_others(gossiping: TransportHarness, nursery: trio.Nursery) -> None:
     sites = await in_line(gossiping, "north", "south", "board", "institute")
-    ears = [Ear(site, nursery) for site in sites]
+    ears = [GossipRecorder(site, nursery) for site in sites]
     assert sites[3].name not in sites[0].transport.get_connected_peers()
-    said = await until_heard(sites[0], ears[3], b"from the end")
+    said = await publish_until_received(sites[0], ears[3], b"from the end")
     for ear in ears[1:]:
-        assert (await ear.hears(said)).author == sites[0].name
+        assert (await ear.wait_for_message(said)).author == sites[0].name
     # Who speaks does not hear itself.
     assert ears[0].heard == []
 
 
 @pytest.mark.slow
-async def test_words_of_a_stranger_are_not_heard(gossiping: Road, nursery: trio.Nursery) -> None:
+async def test_words_of_a_stranger_are_not_heard(gossiping: TransportHarness, nursery: trio.Nursery) -> None:
     north, south, board = await in_line(gossiping, "north", "south", "board")
     # The board no longer goes by what north is; south does, and forwards.
     board.transport.set_peers([south.peer])
-    ear, near = Ear(board, nursery), Ear(south, nursery)
-    said = await until_heard(north, near, b"of a stranger")
-    later = await until_heard(south, ear, b"of a member")
+    ear, near = GossipRecorder(board, nursery), GossipRecorder(south, nursery)
+    said = await publish_until_received(north, near, b"of a stranger")
+    later = await publish_until_received(south, ear, b"of a member")
     assert {message.author for message in ear.heard} == {south.name}
     assert said not in [m.payload for m in ear.heard]
     assert later in [m.payload for m in ear.heard]
 
 
-async def test_what_is_too_long_is_not_said(gossiping: Road) -> None:
+async def test_what_is_too_long_is_not_said(gossiping: TransportHarness) -> None:
     north, _ = await in_line(gossiping, "north", "south")
     with pytest.raises(LocalProtocolError, match="the limit is 16384"):
-        port(north).publish(b"x" * (NOTICE_BYTES_MAX + 1))
+        get_gossip(north).publish(b"x" * (NOTICE_BYTES_MAX + 1))
 
 
-async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: Road) -> None:
+async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: TransportHarness) -> None:
     north, _ = await in_line(gossiping, "north", "south")
-    first = port(north).heard()
-    port(north).heard()
+    first = get_gossip(north).heard()
+    get_gossip(north).heard()
     with pytest.raises(trio.EndOfChannel):
         await first.receive()
 

@@ -13,11 +13,11 @@ from libp2p.pubsub.pb import rpc_pb2
 from comity.gossip import libp2p_gossip
 from comity.gossip.libp2p_gossip import ADVERTISED_IDS_MAX, CONTROL_ENTRIES_MAX, IDS_MAX
 from comity.gossip.libp2p_host import derive_peer_id
-from ears import TOPIC, echo, port
-from roads import DEADLINE_S, Road, key_of
+from gossip_listeners import TOPIC, echo_payload, get_gossip
+from transport_harness import DEADLINE_S, TransportHarness, derive_public_key
 
-LIAR = derive_peer_id(key_of("liar"))
-AUTHOR = derive_peer_id(key_of("north"))
+LIAR = derive_peer_id(derive_public_key("liar"))
+AUTHOR = derive_peer_id(derive_public_key("north"))
 
 
 class Router:
@@ -56,15 +56,15 @@ class Router:
 
 
 @pytest.fixture
-async def router(noise: Road, monkeypatch: pytest.MonkeyPatch) -> Router:
+async def router(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> Router:
     # What may be forwarded for one peer does not grow while a test counts it.
     monkeypatch.setattr(libp2p_gossip, "NOTICES_PER_S", 0)
     monkeypatch.setattr(libp2p_gossip, "HEARTBEAT_S", 3_600)
-    site = await noise.start("south", echo, topic=TOPIC)
+    site = await noise.start("south", echo_payload, topic=TOPIC)
     with trio.fail_after(DEADLINE_S):
-        while port(site).running is None:
+        while get_gossip(site).running is None:
             await trio.lowlevel.checkpoint()
-    return Router(port(site).running.router)
+    return Router(get_gossip(site).running.router)
 
 
 def iwant(*ids: bytes) -> rpc_pb2.ControlMessage:

@@ -29,7 +29,7 @@ from multiaddr import Multiaddr
 
 from comity.gossip.libp2p_gossip import OneTopicRouter
 from comity.gossip.libp2p_host import StaticPeerStore
-from roads import seed_of
+from transport_harness import derive_seed
 
 pytestmark = pytest.mark.trio
 TOPIC = "t"
@@ -47,7 +47,7 @@ def router() -> GossipSub:
 @asynccontextmanager
 async def upstream(name: str = "north", *, ours: GossipSub | None = None) -> AsyncGenerator[Pubsub]:
     """Pubsub of libp2p over a host that is connected to nobody."""
-    host = new_host(key_pair=create_new_key_pair(seed_of(name)))
+    host = new_host(key_pair=create_new_key_pair(derive_seed(name)))
     assert isinstance(host, BasicHost)
     pubsub = Pubsub(host, ours or router())
     async with background_trio_service(pubsub):
@@ -187,7 +187,7 @@ async def test_something_is_kept_of_every_message_for_ever() -> None:
 
 async def test_a_thread_is_left_behind() -> None:
     before = set(threading.enumerate())
-    host = new_host(key_pair=create_new_key_pair(seed_of("north")))
+    host = new_host(key_pair=create_new_key_pair(derive_seed("north")))
     pubsub = Pubsub(host, router())
     async with background_trio_service(pubsub):
         pass
@@ -196,7 +196,7 @@ async def test_a_thread_is_left_behind() -> None:
 
 
 async def test_addresses_that_a_peer_claims_are_kept_to_be_dialled() -> None:
-    keys = create_new_key_pair(seed_of("liar"))
+    keys = create_new_key_pair(derive_seed("liar"))
     peer_id = ID.from_pubkey(keys.public_key)
     claimed = Multiaddr("/ip4/192.0.2.7/tcp/22")
     envelope = seal_record(PeerRecord(peer_id, [claimed]), keys.private_key)

@@ -12,10 +12,10 @@ from libp2p.pubsub.pb import rpc_pb2
 from comity.gossip.gossip import BURST, build_coalition_topic, compute_publish_interval_s
 from comity.gossip.libp2p_admission import ENVELOPE_BYTES_MAX, FORWARDED_BURST, MessageAdmission
 from comity.protocol.limits import NOTICE_BYTES_MAX
-from roads import seed_of
+from transport_harness import derive_seed
 
 TOPIC = build_coalition_topic(bytes(32))
-KEYS = {name: create_new_key_pair(seed_of(name)) for name in ("north", "south", "liar")}
+KEYS = {name: create_new_key_pair(derive_seed(name)) for name in ("north", "south", "liar")}
 IDS = {name: ID.from_pubkey(keys.public_key) for name, keys in KEYS.items()}
 
 

@@ -14,9 +14,9 @@ from comity.gossip.libp2p_host import derive_peer_id
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer, RequestError, RequestHandler
 from comity.protocol.errors import TransportError
-from ears import Ear, until_heard
-from roads import DEADLINE_S, key_of, name_of, seed_of
-from studies import eventually
+from gossip_listeners import GossipRecorder, publish_until_received
+from study_coalitions import wait_until_truthy
+from transport_harness import DEADLINE_S, build_peer_name, derive_public_key, derive_seed
 
 pytestmark = pytest.mark.trio
 FIRST, SECOND, UNKNOWN = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -31,7 +31,12 @@ def answering(words: bytes) -> RequestHandler:
 
 async def started(nursery: trio.Nursery, name: str, coalition: bytes | None, **more) -> Libp2pTransport:
     transport = Libp2pTransport(
-        seed_of(name), ["/ip4/127.0.0.1/tcp/0"], answering(b"first"), Random(1), coalition=coalition, **more
+        derive_seed(name),
+        ["/ip4/127.0.0.1/tcp/0"],
+        answering(b"first"),
+        Random(1),
+        coalition=coalition,
+        **more,
     )
     await nursery.start(transport.run)
     return transport
@@ -41,16 +46,18 @@ async def asked(transport: Libp2pTransport) -> bytes:
     with trio.fail_after(DEADLINE_S), transport.subscribe() as events:
         while not transport.get_connected_peers():
             await events.receive()
-    return await transport.request(name_of("hub"), b"", timeout_s=DEADLINE_S)
+    return await transport.request(build_peer_name("hub"), b"", timeout_s=DEADLINE_S)
 
 
 async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> None:
     hub = await started(nursery, "hub", FIRST)
     second = hub.with_coalition(SECOND, answering(b"second"))
     await nursery.start(second.run)
-    hub.set_peers([Peer(name_of("north"), key_of("north"), ())])
-    second.set_peers([Peer(name_of(name), key_of(name), ()) for name in ("south", "earlier")])
-    dialled = [Peer(name_of("hub"), key_of("hub"), tuple(hub.addresses))]
+    hub.set_peers([Peer(build_peer_name("north"), derive_public_key("north"), ())])
+    second.set_peers(
+        [Peer(build_peer_name(name), derive_public_key(name), ()) for name in ("south", "earlier")]
+    )
+    dialled = [Peer(build_peer_name("hub"), derive_public_key("hub"), tuple(hub.addresses))]
     north = await started(nursery, "north", FIRST)
     south = await started(nursery, "south", SECOND)
     earlier = await started(nursery, "earlier", None)
@@ -61,13 +68,13 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
         transport.set_peers(dialled)
 
     assert [await asked(each) for each in (north, south, earlier)] == [b"first", b"second", b"second"]
-    await trio.to_thread.run_sync(eventually, lambda: all(each.get_peer_faults() for each in others))
+    await trio.to_thread.run_sync(wait_until_truthy, lambda: all(each.get_peer_faults() for each in others))
     # A stranger cannot tell a coalition of the node from one that does not exist.
-    real, unknown = (each.get_peer_faults()[name_of("hub")] for each in others)
+    real, unknown = (each.get_peer_faults()[build_peer_name("hub")] for each in others)
     assert real == unknown
     with pytest.raises(RequestError):
-        await others[0].request(name_of("hub"), b"", timeout_s=0.2)
-    assert name_of("north") not in second.get_connected_peers()
+        await others[0].request(build_peer_name("hub"), b"", timeout_s=0.2)
+    assert build_peer_name("north") not in second.get_connected_peers()
 
 
 async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: trio.Nursery) -> None:
@@ -82,20 +89,22 @@ async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: tri
             await nursery.start(nodes[name, coalition_id].run)
     for (name, coalition), transport in nodes.items():
         peers = [n for n, c in nodes if c == coalition and n != name]
-        transport.set_peers([Peer(name_of(n), key_of(n), nodes[n, coalition].addresses) for n in peers])
+        transport.set_peers(
+            [Peer(build_peer_name(n), derive_public_key(n), nodes[n, coalition].addresses) for n in peers]
+        )
     sites = {key: SimpleNamespace(transport=transport) for key, transport in nodes.items()}
-    ears = {key: Ear(site, nursery) for key, site in sites.items()}
+    ears = {key: GossipRecorder(site, nursery) for key, site in sites.items()}
 
     for coalition, other in ((FIRST, "earlier"), (SECOND, "south")):
-        await until_heard(sites["both", coalition], ears[other, coalition], coalition)
-        await until_heard(sites[other, coalition], ears["both", coalition], coalition + b"back")
+        await publish_until_received(sites["both", coalition], ears[other, coalition], coalition)
+        await publish_until_received(sites[other, coalition], ears["both", coalition], coalition + b"back")
     assert all(each.payload.startswith(key[1]) for key, ear in ears.items() for each in ear.heard)
     assert all(
         set(each.gossip.running.peer_topics) == {build_coalition_topic(key[1])} for key, each in nodes.items()
     )
-    await until_heard(sites["both", FIRST], ears["hub", FIRST], FIRST + b"named")
+    await publish_until_received(sites["both", FIRST], ears["hub", FIRST], FIRST + b"named")
 
     # A member of one coalition that asks for the gossip of the other is turned away.
     stranger = nodes["south", SECOND].with_coalition(FIRST, answering(b""))
     with pytest.raises(TransportError, match="does not recognize this node"):
-        await stranger.gossip.host.new_stream(derive_peer_id(key_of("hub")), PROTOCOLS)
+        await stranger.gossip.host.new_stream(derive_peer_id(derive_public_key("hub")), PROTOCOLS)

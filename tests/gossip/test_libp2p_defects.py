@@ -59,8 +59,8 @@ from comity.gossip.libp2p_host import (
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.streams import RequestStream
 from comity.gossip.transport import ConnectionLimits, Peer
-from ears import echo
-from roads import DEADLINE_S, Road, key_of, name_of, seed_of
+from gossip_listeners import echo_payload
+from transport_harness import DEADLINE_S, TransportHarness, build_peer_name, derive_public_key, derive_seed
 
 pytestmark = pytest.mark.trio
 HERE = Multiaddr("/ip4/127.0.0.1/tcp/0")
@@ -84,7 +84,7 @@ class TrackedTcp(TCP):
 
 def upstream(name: str, config: ConnectionConfig | None = None) -> tuple[BasicHost, Swarm]:
     """A host of libp2p with noise and yamux, and otherwise as it comes."""
-    keys = create_new_key_pair(seed_of(name))
+    keys = create_new_key_pair(derive_seed(name))
     swarm = new_swarm(
         keys,
         transports=[TrackedTcp()],
@@ -105,7 +105,7 @@ class PosingKey(Ed25519PrivateKey):
     """The attacker's own key, under the public key of somebody else."""
 
     def __init__(self, victim: bytes) -> None:
-        super().__init__(Ed25519PrivateKey.new(seed_of("attacker")).impl)
+        super().__init__(Ed25519PrivateKey.new(derive_seed("attacker")).impl)
         self._victim = victim
 
     def get_public_key(self) -> Ed25519PublicKey:
@@ -114,7 +114,7 @@ class PosingKey(Ed25519PrivateKey):
 
 def impostor_of(victim: bytes) -> BasicHost:
     """A host that knows a victim's public key only, and offers plaintext only."""
-    own = create_new_key_pair(seed_of("attacker"))
+    own = create_new_key_pair(derive_seed("attacker"))
     posing = InsecureTransport(KeyPair(PosingKey(victim), own.public_key))
     host = new_default_host(
         key_pair=own,
@@ -170,14 +170,14 @@ def hosts(nursery: trio.Nursery) -> Shutter:
 
 async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutter) -> None:
     insecure = [str(PLAINTEXT_PROTOCOL_ID), str(secio.ID)]
-    default = new_default_host(key_pair=create_new_key_pair(seed_of("north")), transports=[TrackedTcp()])
+    default = new_default_host(key_pair=create_new_key_pair(derive_seed("north")), transports=[TrackedTcp()])
     assert isinstance(default, BasicHost)
     await hosts.start(default)
     for channel in insecure:
         offered = await agrees_on(channel, str(default.get_transport_addrs()[0]))
         assert offered, mended(f"the offer of {channel}")
     for kind in ("noise", "tls"):
-        (address,) = (await Road(kind, nursery).start("north", echo)).peer.addresses
+        (address,) = (await TransportHarness(kind, nursery).start("north", echo_payload)).peer.addresses
         assert await agrees_on("/noise", address)
         assert await agrees_on("/tls/1.0.0", address) == (kind == "tls")
         for channel in insecure:
@@ -185,18 +185,18 @@ async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutt
 
 
 @pytest.mark.slow
-async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutter) -> None:
-    victim = derive_peer_id(key_of("south"))
-    default = new_default_host(key_pair=create_new_key_pair(seed_of("west")), transports=[TrackedTcp()])
-    attacker = impostor_of(key_of("south"))
+async def test_a_public_key_is_enough_to_be_its_owner(noise: TransportHarness, hosts: Shutter) -> None:
+    victim = derive_peer_id(derive_public_key("south"))
+    default = new_default_host(key_pair=create_new_key_pair(derive_seed("west")), transports=[TrackedTcp()])
+    attacker = impostor_of(derive_public_key("south"))
     assert isinstance(default, BasicHost)
     await hosts.start(default, attacker)
     with trio.fail_after(DEADLINE_S):
         await attacker.connect(info_of(default))
     assert default.get_connected_peers() == [victim], mended("the belief in plaintext")
 
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("south"), key_of("south"))])
+    north = await noise.start("north", echo_payload)
+    north.transport.set_peers([Peer(build_peer_name("south"), derive_public_key("south"))])
     ours = PeerInfo(derive_peer_id(north.key), [Multiaddr(address) for address in north.peer.addresses])
     with trio.fail_after(DEADLINE_S), pytest.raises(SwarmException):
         await attacker.connect(ours)
@@ -305,7 +305,7 @@ async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) ->
         await swarm.auto_connector.maybe_connect()
     assert swarm.get_connections(b.get_id()), mended("the dials below no watermark")
 
-    host = build_host(seed_of("north"), "noise")
+    host = build_host(derive_seed("north"), "noise")
     ours = host.get_network()
     assert isinstance(ours, MembersSwarm)
     ours.members = frozenset({b.get_id()})
@@ -348,7 +348,9 @@ async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> IN
 
 
 @pytest.mark.slow
-async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(noise: Road, hosts: Shutter) -> None:
+async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(
+    noise: TransportHarness, hosts: Shutter
+) -> None:
     (attacker, dialling), (victim, _) = upstream("visitor"), upstream("b")
     await hosts.start(attacker)
 
@@ -362,8 +364,8 @@ async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(noise: Road,
         await fall()
     assert caught.group_contains(UnicodeDecodeError), mended("the exceptions of streams")
 
-    north, south = await noise.pair(echo, echo)
-    visitor = Peer(name_of("visitor"), key_of("visitor"))
+    north, south = await noise.start_pair(echo_payload, echo_payload)
+    visitor = Peer(build_peer_name("visitor"), derive_public_key("visitor"))
     north.transport.set_peers([south.peer, visitor])
     ours = derive_peer_id(north.key)
     stream = await speak_no_utf8(dialling, Multiaddr(north.peer.addresses[0]), ours)
@@ -424,7 +426,7 @@ class Tape(ISecureConn):
 
 def taped() -> tuple[Tape, YamuxStream]:
     tape = Tape()
-    conn = Yamux(tape, derive_peer_id(key_of("south")))
+    conn = Yamux(tape, derive_peer_id(derive_public_key("south")))
     stream = YamuxStream(1, conn, is_initiator=True)
     stream.send_window = 1 << 20
     conn.streams[1] = stream
@@ -467,7 +469,7 @@ async def test_concurrent_writes_to_one_stream_interleave() -> None:
 
     tape, stream = taped()
     asking = RequestStream(
-        name_of("south"), MuxedByteStream(NetStream(stream, None, None)), ConnectionLimits()
+        build_peer_name("south"), MuxedByteStream(NetStream(stream, None, None)), ConnectionLimits()
     )
     with trio.move_on_after(DEADLINE_S):
         async with trio.open_nursery() as writing:

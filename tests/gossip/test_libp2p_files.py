@@ -22,9 +22,9 @@ from comity.gossip.transport import (
     RequestFailureReason,
     RequestHandler,
 )
-from ears import echo
-from roads import DEADLINE_S, Road, Site, drain, name_of, seed_of
-from waiting import Wait
+from gossip_listeners import echo_payload
+from transport_harness import DEADLINE_S, TransportHarness, TransportNode, build_peer_name, derive_seed, drain
+from waiting import PollTimer
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 PART = os.urandom(2 * 1_048_576)
@@ -42,7 +42,9 @@ async def part(_peer: str, payload: bytes) -> bytes:
     return payload + PART
 
 
-async def fetch(asker: Site, other: Site, payload: bytes = b"", timeout_s: float = DEADLINE_S) -> bytes:
+async def fetch(
+    asker: TransportNode, other: TransportNode, payload: bytes = b"", timeout_s: float = DEADLINE_S
+) -> bytes:
     return await asker.transport.request_files(other.name, payload, timeout_s=timeout_s)
 
 
@@ -54,31 +56,35 @@ async def fails(reason: RequestFailureReason, request: Awaitable[bytes]) -> Requ
 
 
 async def until(condition: Callable[[], object]) -> None:
-    wait = Wait(PATIENCE_S)
+    wait = PollTimer(PATIENCE_S)
     while not condition():
-        await wait.let_run()
+        await wait.pause_async()
 
 
-async def started(nursery: trio.Nursery, name: str, **more) -> Site:
-    transport = Libp2pTransport(seed_of(name), ["/ip4/127.0.0.1/tcp/0"], echo, Random(name), **more)
+async def started(nursery: trio.Nursery, name: str, **more) -> TransportNode:
+    transport = Libp2pTransport(
+        derive_seed(name), ["/ip4/127.0.0.1/tcp/0"], echo_payload, Random(name), **more
+    )
     transport.set_file_handler(part)
-    site = Site(name, transport, lambda: transport.addresses)
+    site = TransportNode(name, transport, lambda: transport.addresses)
     await nursery.start(site.run)
     return site
 
 
-def introduce(ends: list[Site], *relays: Site) -> None:
+def introduce(ends: list[TransportNode], *relays: TransportNode) -> None:
     peers = [*(Peer(end.name, end.key) for end in ends), *(relay.peer for relay in relays)]
     for site in (*ends, *relays):
         site.transport.set_peers([peer for peer in peers if peer.name != site.name])
 
 
-async def behind_hub(nursery: trio.Nursery, *, agrees: bool) -> tuple[Site, Site, Site]:
+async def behind_hub(
+    nursery: trio.Nursery, *, agrees: bool
+) -> tuple[TransportNode, TransportNode, TransportNode]:
     north, south = await started(nursery, "north"), await started(nursery, "south")
     hub = await started(nursery, "hub", relays_files=agrees)
     introduce([north, south], hub)
-    await north.sees(south)
-    await south.sees(north)
+    await north.wait_for_peer(south)
+    await south.wait_for_peer(north)
     return north, south, hub
 
 
@@ -102,7 +108,9 @@ class Link:
         self.rate = rate
         self.queued = self.most_queued = self.passed = 0
 
-    async def between(self, nursery: trio.Nursery, handler: RequestHandler) -> tuple[Site, Site]:
+    async def between(
+        self, nursery: trio.Nursery, handler: RequestHandler
+    ) -> tuple[TransportNode, TransportNode]:
         async def connect(host: str, port: int) -> trio.SocketStream:
             listener = (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0]
             async with listener:
@@ -114,7 +122,7 @@ class Link:
         north, south = await started(nursery, "north", proxy=connect), await started(nursery, "south")
         south.transport.set_file_handler(handler)
         introduce([north], south)
-        await north.sees(south)
+        await north.wait_for_peer(south)
         return north, south
 
     async def _join(self, left: trio.SocketStream, right: trio.SocketStream) -> None:
@@ -141,19 +149,20 @@ class Link:
 
 
 @pytest.mark.quick
-async def test_files_have_a_handler_of_their_own(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_files_have_a_handler_of_their_own(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     await fails(RequestFailureReason.FAILED, fetch(north, south))
     south.transport.set_file_handler(part)
     assert await fetch(north, south, b"first") == b"first" + PART
     assert await north.request_cosignature(south, b"vote") == b"vote"
     await fails(
-        RequestFailureReason.NOT_A_MEMBER, north.transport.request_files(name_of("other"), b"", timeout_s=1)
+        RequestFailureReason.NOT_A_MEMBER,
+        north.transport.request_files(build_peer_name("other"), b"", timeout_s=1),
     )
 
 
-async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_further_requests_wait_and_delay_no_vote(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         for _ in range(40):
@@ -165,8 +174,10 @@ async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
     assert len(held.arrived) == 40
 
 
-async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(
+    noise: TransportHarness,
+) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         for _ in range(FILE_REQUESTS_MAX):
@@ -181,8 +192,8 @@ async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(n
         held.released.set()
 
 
-async def test_timeouts_end_the_stream_and_keep_the_connection(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_timeouts_end_the_stream_and_keep_the_connection(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(Held())
     events = north.transport.subscribe()
     for _ in range(FILE_REQUESTS_MAX):
@@ -194,7 +205,7 @@ async def test_timeouts_end_the_stream_and_keep_the_connection(noise: Road) -> N
 
 async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nursery: trio.Nursery) -> None:
     link = Link(rate=len(PART) / (2 * SHORT_S))
-    north, south = await link.between(nursery, echo)
+    north, south = await link.between(nursery, echo_payload)
     # The last window of a long request travels without a sign of progress.
     assert await fetch(north, south, PART, 1.5 * SHORT_S) == PART
     link.rate = 1e-3
@@ -215,9 +226,11 @@ async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.
 
 @pytest.mark.parametrize("is_relayed", [False, True])
 async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
-    noise: Road, nursery: trio.Nursery, *, is_relayed: bool
+    noise: TransportHarness, nursery: trio.Nursery, *, is_relayed: bool
 ) -> None:
-    sites = await (behind_hub(nursery, agrees=True) if is_relayed else noise.pair(echo, echo))
+    sites = await (
+        behind_hub(nursery, agrees=True) if is_relayed else noise.start_pair(echo_payload, echo_payload)
+    )
     north, south = sites[:2]
     south.transport.set_file_handler(part)
     events, rng = north.transport.subscribe(), Random(1)
@@ -232,31 +245,31 @@ async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
     assert all(event.up for event in drain(events))
 
 
-async def _fetch_for_ever(asker: Site, other: Site) -> bytes:
+async def _fetch_for_ever(asker: TransportNode, other: TransportNode) -> bytes:
     while True:
         await fetch(asker, other)
 
 
-async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fails, RequestFailureReason.CLOSED, fetch(north, south))
         await until(lambda: held.arrived)
         await south.stop()
-    await north.sees(south, up=False)
+    await north.wait_for_peer(south, up=False)
     await fails(RequestFailureReason.UNREACHABLE, fetch(north, south))
-    south = await noise.start("south", echo, again=south)
+    south = await noise.start("south", echo_payload, again=south)
     south.transport.set_file_handler(part)
     south.transport.set_peers([north.peer])
-    await north.sees(south)
+    await north.wait_for_peer(south)
     assert await fetch(north, south) == PART
     await north.stop()
     await fails(RequestFailureReason.CLOSED, fetch(north, south))
 
 
-async def test_an_earlier_release_is_unsupported(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_an_earlier_release_is_unsupported(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport._host.remove_stream_handler(FILES_PROTOCOL)
     await fails(RequestFailureReason.UNSUPPORTED, fetch(north, south))
     assert await north.request_cosignature(south, b"vote") == b"vote"
@@ -266,7 +279,7 @@ async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: tri
     first, second = bytes([1]) * 32, bytes([2]) * 32
     north, south = [await started(nursery, name, coalition=first) for name in ("north", "south")]
     introduce([north], south)
-    asker, server = (site.transport.with_coalition(second, echo) for site in (north, south))
+    asker, server = (site.transport.with_coalition(second, echo_payload) for site in (north, south))
     server.set_file_handler(held := Held())
     held.released.set()
     asker.set_peers([south.peer])
@@ -309,8 +322,8 @@ async def test_files_take_the_relay_that_agrees_while_votes_take_another(nursery
     willing = await started(nursery, "willing", relays_files=True)
     introduce([north, south], hub, willing)
     for end in (north, south):
-        await willing.sees(end)
-        await end.sees(willing)
+        await willing.wait_for_peer(end)
+        await end.wait_for_peer(willing)
     assert north.transport.get_peers_without_file_relay() == {}
     assert await fetch(north, south) == PART
     assert await fetch(south, north) == PART

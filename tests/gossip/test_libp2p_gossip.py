@@ -23,8 +23,8 @@ from comity.gossip.libp2p_gossip import RPC_BYTES_MAX, OneTopicRouter
 from comity.gossip.libp2p_host import translate_libp2p_errors
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.protocol.errors import TransportError
-from ears import TOPIC, Ear, echo, port, until_heard
-from roads import DEADLINE_S, Road, Site, seed_of
+from gossip_listeners import TOPIC, GossipRecorder, echo_payload, get_gossip, publish_until_received
+from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_seed
 
 pytestmark = pytest.mark.slow_file
 
@@ -32,17 +32,17 @@ MESHSUB = TProtocol("/meshsub/1.1.0")
 NANOSECONDS = 10**18
 
 
-def transport(site: Site) -> Libp2pTransport:
+def transport(site: TransportNode) -> Libp2pTransport:
     assert isinstance(site.transport, Libp2pTransport)
     return site.transport
 
 
-def know_each_other(*sites: Site) -> None:
+def know_each_other(*sites: TransportNode) -> None:
     for site in sites:
         site.transport.set_peers([other.peer for other in sites if other is not site])
 
 
-async def offers(site: Site, other: Site, *protocols: str) -> str | None:
+async def offers(site: TransportNode, other: TransportNode, *protocols: str) -> str | None:
     """What a node agrees to speak of these."""
     host = transport(site)._host
     try:
@@ -58,24 +58,26 @@ async def offers(site: Site, other: Site, *protocols: str) -> str | None:
     return chosen
 
 
-async def meshed(noise: Road, nursery: trio.Nursery, *others: Site, **options: int) -> tuple[Site, Site, Ear]:
+async def meshed(
+    noise: TransportHarness, nursery: trio.Nursery, *others: TransportNode, **options: int
+) -> tuple[TransportNode, TransportNode, GossipRecorder]:
     """Start north with these options, and wait until south hears it."""
-    north = await noise.start("north", echo, topic=TOPIC, **options)
-    south = await noise.start("south", echo, topic=TOPIC)
+    north = await noise.start("north", echo_payload, topic=TOPIC, **options)
+    south = await noise.start("south", echo_payload, topic=TOPIC)
     know_each_other(north, south, *others)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    await south.wait_for_peer(north)
+    ear = GossipRecorder(south, nursery)
+    await publish_until_received(north, ear, b"before")
     return north, south, ear
 
 
-async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
-    silent = await noise.start("silent", echo)
+async def test_one_version_is_spoken_and_none_without_gossip(noise: TransportHarness) -> None:
+    north = await noise.start("north", echo_payload, topic=TOPIC)
+    south = await noise.start("south", echo_payload, topic=TOPIC)
+    silent = await noise.start("silent", echo_payload)
     know_each_other(north, south, silent)
-    await north.sees(south)
-    await north.sees(silent)
+    await north.wait_for_peer(south)
+    await north.wait_for_peer(silent)
     assert (
         await offers(north, south, "/meshsub/2.0.0", "/meshsub/1.2.0", "/meshsub/1.0.0", "/floodsub/1.0.0")
         is None
@@ -84,21 +86,21 @@ async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> Non
     assert await offers(north, silent, "/meshsub/1.1.0") is None
 
 
-async def test_a_restarted_publisher_is_heard(noise: Road, nursery: trio.Nursery) -> None:
+async def test_a_restarted_publisher_is_heard(noise: TransportHarness, nursery: trio.Nursery) -> None:
     north, south, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
     # libp2p's own begin with the seconds since 1970, which who says more than one thing a second overtakes.
-    assert int.from_bytes(port(north).running._next_seqno(), "big") > NANOSECONDS
+    assert int.from_bytes(get_gossip(north).running._next_seqno(), "big") > NANOSECONDS
     await north.stop()
-    await south.sees(north, up=False)
-    again = await noise.start("north", echo, again=north, topic=TOPIC, first_number=2 * NANOSECONDS)
+    await south.wait_for_peer(north, up=False)
+    again = await noise.start("north", echo_payload, again=north, topic=TOPIC, first_number=2 * NANOSECONDS)
     know_each_other(again, south)
-    await south.sees(again)
-    await until_heard(again, ear, b"after")
+    await south.wait_for_peer(again)
+    await publish_until_received(again, ear, b"after")
 
 
-async def meshsub(liar: Site, victim: Site) -> INetStream:
+async def meshsub(liar: TransportNode, victim: TransportNode) -> INetStream:
     """A stream on which the liar says what it likes."""
-    await liar.sees(victim)
+    await liar.wait_for_peer(victim)
     with trio.fail_after(DEADLINE_S):
         return await transport(liar)._host.new_stream(
             transport(victim)._host.get_id(),
@@ -106,11 +108,13 @@ async def meshsub(liar: Site, victim: Site) -> INetStream:
         )
 
 
-async def beside_a_liar(noise: Road, nursery: trio.Nursery) -> tuple[Site, Site, Ear, INetStream]:
-    south = await noise.start("south", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
+async def beside_a_liar(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> tuple[TransportNode, TransportNode, GossipRecorder, INetStream]:
+    south = await noise.start("south", echo_payload, topic=TOPIC)
+    liar = await noise.start("liar", echo_payload)
     know_each_other(south, liar)
-    return south, liar, Ear(south, nursery), await meshsub(liar, south)
+    return south, liar, GossipRecorder(south, nursery), await meshsub(liar, south)
 
 
 async def say(stream: INetStream, rpc: rpc_pb2.RPC) -> None:
@@ -155,17 +159,19 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery, lie: str) -> None:
-    liar = await noise.start("liar", echo)
+async def test_a_lying_member_silences_nobody(
+    noise: TransportHarness, nursery: trio.Nursery, lie: str
+) -> None:
+    liar = await noise.start("liar", echo_payload)
     north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     for rpc in LIES[lie](transport(liar)._host.get_id().to_bytes()):
         await say(stream, rpc)
     assert await liar.request_cosignature(south, b"still") == b"still"
-    await until_heard(north, ear, b"after")
+    await publish_until_received(north, ear, b"after")
     assert {m.author for m in ear.heard} == {north.name}
-    assert port(south).failures == 0
-    pubsub = port(south).running
+    assert get_gossip(south).failures == 0
+    pubsub = get_gossip(south).running
     assert set(pubsub.peer_topics) <= {TOPIC}
     assert set(pubsub.router.back_off) <= {TOPIC}
     assert set(pubsub.router.recent_message_deliveries) <= {TOPIC}
@@ -175,7 +181,7 @@ def signed_by(
     name: str, number: int, *, topics: tuple[str, ...] = (TOPIC,), data: bytes = b"x"
 ) -> rpc_pb2.RPC:
     """What a member says with its own key and a signature that holds."""
-    keys = create_new_key_pair(seed_of(name))
+    keys = create_new_key_pair(derive_seed(name))
     author = ID.from_pubkey(keys.public_key).to_bytes()
     said = rpc_pb2.Message(data=data, topicIDs=topics, from_id=author, seqno=number.to_bytes(8, "big"))
     said.signature = keys.private_key.sign(b"libp2p-pubsub:" + said.SerializeToString())
@@ -183,16 +189,16 @@ def signed_by(
 
 
 async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_word(
-    noise: Road, nursery: trio.Nursery
+    noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
-    liar = await noise.start("liar", echo)
+    liar = await noise.start("liar", echo_payload)
     north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     began = trio.current_time()
     for number in range(400):
         await say(stream, signed_by("liar", number))
     assert await liar.request_cosignature(south, b"still") == b"still"
-    await until_heard(north, ear, b"after")
+    await publish_until_received(north, ear, b"after")
     taken = [m.payload for m in ear.heard if m.author == liar.name]
     assert 0 < len(taken) <= BURST + (trio.current_time() - began) * compute_accepted_message_rate(3)
     assert len(taken) < 400
@@ -218,9 +224,9 @@ def verified(monkeypatch: pytest.MonkeyPatch) -> list[rpc_pb2.Message]:
     return seen
 
 
-async def read_so_far(liar: Site, victim: Site, stream: INetStream) -> None:
+async def read_so_far(liar: TransportNode, victim: TransportNode, stream: INetStream) -> None:
     """Wait until all was read that the liar has said on a stream: then so was the PRUNE that it says now."""
-    backoff = port(victim).running.router.back_off
+    backoff = get_gossip(victim).running.router.back_off
     own = transport(liar)._host.get_id()
     backoff.get(TOPIC, {}).pop(own, None)
     await say(stream, prune(backoff=60))
@@ -232,24 +238,27 @@ async def read_so_far(liar: Site, victim: Site, stream: INetStream) -> None:
 
 
 async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
-    noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None
+    noise: TransportHarness, nursery: trio.Nursery, no_more_than_a_burst: None
 ) -> None:
-    liar = await noise.start("liar", echo)
+    liar = await noise.start("liar", echo_payload)
     north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     author = transport(north)._host.get_id().to_bytes()
     for number in range(FORWARDED_BURST // 2):
         await say(stream, message(from_id=author, seqno=(NANOSECONDS + number).to_bytes(8, "big")))
     await read_so_far(liar, south, stream)
-    port(north).publish(b"after")
-    await ear.hears(b"after")
+    get_gossip(north).publish(b"after")
+    await ear.wait_for_message(b"after")
     assert b"x" not in [m.payload for m in ear.heard]
 
 
 async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word(
-    noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
+    noise: TransportHarness,
+    nursery: trio.Nursery,
+    no_more_than_a_burst: None,
+    verified: list[rpc_pb2.Message],
 ) -> None:
-    liar = await noise.start("liar", echo)
+    liar = await noise.start("liar", echo_payload)
     north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     author = transport(north)._host.get_id().to_bytes()
@@ -257,19 +266,22 @@ async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word
         await say(stream, message(from_id=author, seqno=(NANOSECONDS + number).to_bytes(8, "big")))
     await read_so_far(liar, south, stream)
     assert len([m for m in verified if m.data == b"x"]) == FORWARDED_BURST
-    port(north).publish(b"after")
-    await ear.hears(b"after")
+    get_gossip(north).publish(b"after")
+    await ear.wait_for_message(b"after")
 
 
 async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
-    noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
+    noise: TransportHarness,
+    nursery: trio.Nursery,
+    no_more_than_a_burst: None,
+    verified: list[rpc_pb2.Message],
 ) -> None:
     south, liar, ear, stream = await beside_a_liar(noise, nursery)
     for _ in range(4 * FORWARDED_BURST):
         await say(stream, signed_by("liar", 1, data=b"first"))
     await read_so_far(liar, south, stream)
     await say(stream, signed_by("liar", 2, data=b"second"))
-    await ear.hears(b"second")
+    await ear.wait_for_message(b"second")
     # Of more than its author may say nothing is heard, and its copies are not verified again.
     for _ in range(2):
         for number in range(3, 3 + 2 * BURST):
@@ -281,29 +293,32 @@ async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
 
 @pytest.mark.quick
 async def test_old_messages_said_again_cost_their_author_nothing(
-    noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
+    noise: TransportHarness,
+    nursery: trio.Nursery,
+    no_more_than_a_burst: None,
+    verified: list[rpc_pb2.Message],
 ) -> None:
     """A liar has recorded what an honest node has said for an hour, and GossipSub has forgotten it."""
     south, liar, ear, stream = await beside_a_liar(noise, nursery)
     await say(stream, signed_by("liar", NANOSECONDS + SEEN_TTL_NS, data=b"new"))
-    await ear.hears(b"new")
+    await ear.wait_for_message(b"new")
     for number in range(2 * BURST):
         await say(stream, signed_by("liar", NANOSECONDS - number, data=b"old"))
     await read_so_far(liar, south, stream)
     # What is late, and not so old, may be new here.
     await say(stream, signed_by("liar", NANOSECONDS + 1, data=b"late"))
-    await ear.hears(b"late")
+    await ear.wait_for_message(b"late")
     assert [m.payload for m in ear.heard] == [b"new", b"late"]
     assert len(verified) == 2
 
 
 @pytest.mark.quick
 async def test_numbers_rise_with_time(
-    noise: Road, nursery: trio.Nursery, verified: list[rpc_pb2.Message]
+    noise: TransportHarness, nursery: trio.Nursery, verified: list[rpc_pb2.Message]
 ) -> None:
     north, _, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
     began = trio.current_time()
-    await until_heard(north, ear, b"last")
+    await publish_until_received(north, ear, b"last")
     elapsed = trio.current_time() - began
     first, last = (
         max(int.from_bytes(m.seqno, "big") for m in verified if m.data.startswith(data))
@@ -315,43 +330,47 @@ async def test_numbers_rise_with_time(
 
 
 @pytest.mark.quick
-async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nursery: trio.Nursery) -> None:
+async def test_a_message_of_two_topics_is_of_another_topic_too(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     _, _, ear, stream = await beside_a_liar(noise, nursery)
     await say(stream, signed_by("liar", 1, topics=(TOPIC, "other"), data=b"two"))
     await say(stream, signed_by("liar", 2, data=b"one"))
-    await ear.hears(b"one")
+    await ear.wait_for_message(b"one")
     assert [m.payload for m in ear.heard] == [b"one"]
 
 
 @pytest.mark.quick
-async def test_a_message_that_is_too_long_ends_its_stream_only(noise: Road, nursery: trio.Nursery) -> None:
+async def test_a_message_that_is_too_long_ends_its_stream_only(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     south, liar, _, stream = await beside_a_liar(noise, nursery)
     await stream.write(encode_varint_prefixed(b"\0" * (RPC_BYTES_MAX + 1))[: RPC_BYTES_MAX // 2])
     assert await liar.request_cosignature(south, b"still") == b"still"
-    assert port(south).failures == 0
+    assert get_gossip(south).failures == 0
 
 
 @pytest.mark.quick
-async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio.Nursery) -> None:
+async def test_peers_named_in_a_prune_are_not_dialled(noise: TransportHarness, nursery: trio.Nursery) -> None:
     south, liar, ear, stream = await beside_a_liar(noise, nursery)
     dialled: list[object] = []
 
     async def noted(*arguments: object) -> None:
         dialled.append(arguments)
 
-    port(south).running.router._do_px = noted
+    get_gossip(south).running.router._do_px = noted
     own = transport(liar)._host.get_id().to_bytes()
     await say(stream, prune(peers=[rpc_pb2.PeerInfo(peerID=own)], backoff=60))
     # What is said after it on the same stream has been read: so was the prune.
     with trio.fail_after(DEADLINE_S):
-        while ID(own) not in port(south).running.router.back_off.get(TOPIC, {}):
+        while ID(own) not in get_gossip(south).running.router.back_off.get(TOPIC, {}):
             await trio.lowlevel.checkpoint()
     assert dialled == []
     assert ear.heard == []
 
 
 async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
-    noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_gossip, "RESTART_DELAY_S", 0.1)
     monkeypatch.setattr(libp2p_gossip, "PEER_RETRY_INTERVAL_S", 0.5)
@@ -369,21 +388,21 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     north, south, ear = await meshed(noise, nursery)
     victim = str(transport(south)._host.get_id())
     with trio.fail_after(DEADLINE_S):
-        while not port(south).failures:
+        while not get_gossip(south).failures:
             await trio.testing.wait_all_tasks_blocked(0.01)
     assert failed == ["failed"]
     assert await north.request_cosignature(south, b"still") == b"still"
-    await until_heard(north, ear, b"after")
+    await publish_until_received(north, ear, b"after")
 
 
-async def test_no_thread_is_left_behind(noise: Road) -> None:
+async def test_no_thread_is_left_behind(noise: TransportHarness) -> None:
     before = threading.active_count()
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
+    north = await noise.start("north", echo_payload, topic=TOPIC)
+    south = await noise.start("south", echo_payload, topic=TOPIC)
     know_each_other(north, south)
-    await south.sees(north)
+    await south.wait_for_peer(north)
     with trio.fail_after(DEADLINE_S):
-        while port(south).running is None:
+        while get_gossip(south).running is None:
             await trio.lowlevel.checkpoint()
     await north.stop()
     await south.stop()

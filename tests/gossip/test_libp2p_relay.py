@@ -30,8 +30,15 @@ from comity.gossip.libp2p_transport import TAKEOVERS_MIN, Libp2pTransport
 from comity.gossip.transport import Peer, RequestError
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
-from ears import TOPIC, echo
-from roads import Road, Site, drain, key_of, name_of, seed_of
+from gossip_listeners import TOPIC, echo_payload
+from transport_harness import (
+    TransportHarness,
+    TransportNode,
+    build_peer_name,
+    derive_public_key,
+    derive_seed,
+    drain,
+)
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 PATIENCE_S = 30.0
@@ -66,23 +73,23 @@ async def until(condition: Callable[[], object]) -> None:
                 await trio.sleep_forever()
 
 
-def inside(site: Site) -> Libp2pTransport:
+def inside(site: TransportNode) -> Libp2pTransport:
     assert isinstance(site.transport, Libp2pTransport)
     return site.transport
 
 
-def hidden(site: Site) -> Peer:
+def hidden(site: TransportNode) -> Peer:
     return Peer(site.name, site.key)
 
 
-def introduce(ends: list[Site], *relays: Site) -> None:
+def introduce(ends: list[TransportNode], *relays: TransportNode) -> None:
     """Everybody knows everybody, and the addresses of the relays only."""
     peers = [*(hidden(end) for end in ends), *(relay.peer for relay in relays)]
     for site in (*ends, *relays):
         site.transport.set_peers([peer for peer in peers if peer.name != site.name])
 
 
-async def through(relay: str, *ends: Site) -> None:
+async def through(relay: str, *ends: TransportNode) -> None:
     await until(
         lambda: all(a.transport.get_relayed_peers().get(b.name) == relay for a, b in permutations(ends, 2))
     )
@@ -92,7 +99,9 @@ async def never_read(_stream: object) -> None:
     await trio.sleep_forever()
 
 
-async def three(road: Road, handler=echo) -> tuple[Site, Site, Site]:
+async def three(
+    road: TransportHarness, handler=echo_payload
+) -> tuple[TransportNode, TransportNode, TransportNode]:
     north, south, hub = [await road.start(name, handler) for name in ("north", "south", "hub")]
     introduce([north, south], hub)
     await through(hub.name, north, south)
@@ -103,7 +112,9 @@ def meddle(monkeypatch: pytest.MonkeyPatch, change: Callable[[bytes], bytes]) ->
     """Let the relay `hub` change the bytes that it passes on."""
 
     async def copy_to(self: Circuit, other: Circuit) -> None:
-        is_hub = self._pipe._muxed.conn.secured_conn.get_local_peer() == derive_peer_id(key_of("hub"))
+        is_hub = self._pipe._muxed.conn.secured_conn.get_local_peer() == derive_peer_id(
+            derive_public_key("hub")
+        )
         await self._pipe.widen_receive_window()
         with suppress(RawConnError):
             while True:
@@ -114,7 +125,7 @@ def meddle(monkeypatch: pytest.MonkeyPatch, change: Callable[[bytes], bytes]) ->
 
 
 async def asks(
-    asker: Site, other: Site, named: Site, *, protocol: TProtocol = RELAY_PROTOCOL
+    asker: TransportNode, other: TransportNode, named: TransportNode, *, protocol: TProtocol = RELAY_PROTOCOL
 ) -> MuxedByteStream | None:
     """Name a peer on a new stream. Returns the stream if a handshake begins on it."""
     swarm, other_id = inside(asker)._swarm, derive_peer_id(other.key)
@@ -128,11 +139,13 @@ async def asks(
 
 
 async def test_members_meet_through_the_one_that_can_be_reached(
-    noise: Road, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     # Circuits have streams of their own, beside these.
     monkeypatch.setattr(libp2p_host, "STREAMS_PER_PEER_MAX", 1)
-    hub, *ends = [await noise.start(f"member-{number}", echo) for number in range(13 if thorough else 5)]
+    hub, *ends = [
+        await noise.start(f"member-{number}", echo_payload) for number in range(13 if thorough else 5)
+    ]
     introduce(ends, hub)
     await through(hub.name, *ends)
     for end in ends:
@@ -142,13 +155,13 @@ async def test_members_meet_through_the_one_that_can_be_reached(
 
 
 async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = bytearray()
     meddle(monkeypatch, lambda data: seen.extend(data) or data)
-    north, south = [await noise.start(name, echo, topic=TOPIC) for name in ("north", "south")]
+    north, south = [await noise.start(name, echo_payload, topic=TOPIC) for name in ("north", "south")]
     # The relay takes no part in gossip, so a notice can only come through the circuit.
-    hub = await noise.start("hub", echo)
+    hub = await noise.start("hub", echo_payload)
     introduce([north, south], hub)
     await through(hub.name, north, south)
     longest = (b"a secret" * FRAME_BYTES_MAX)[:FRAME_BYTES_MAX]
@@ -163,7 +176,7 @@ async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
 
 
 async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     meddle(monkeypatch, lambda data: data[:-1] + bytes([data[-1] ^ 1]) if len(data) > 2_000 else data)
     # Silence must not be the reason for which the circuit ends.
@@ -187,7 +200,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
 
 @pytest.mark.quick
 async def test_a_message_added_inside_a_frame_ends_the_circuit(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """yamux itself would read on, and take the end of the request for a header."""
     write = Circuit.write
@@ -207,7 +220,7 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
 
 
 @pytest.mark.quick
-async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
+async def test_a_relay_cannot_pose_as_a_peer(noise: TransportHarness) -> None:
     north, south, hub = await three(noise)
     swarm = inside(hub)._swarm
     stream = await open_stream(get_direct_connection(swarm, derive_peer_id(north.key)), [RELAYED_PROTOCOL])
@@ -219,7 +232,7 @@ async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
 
 
 async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drops = trio.Event()
     meddle(monkeypatch, lambda data: b"" if drops.is_set() else data)
@@ -228,7 +241,7 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 4 * PATIENCE_S)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 4 * PATIENCE_S)
     north, south, hub = await three(noise)
-    second = await noise.start("second", echo)
+    second = await noise.start("second", echo_payload)
     introduce([north, south], hub, second)
     await until(lambda: len(second.transport.get_connected_peers()) == 3)
     drops.set()
@@ -238,22 +251,22 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     await until(
         lambda: not north.transport.get_connected_peers() and not south.transport.get_connected_peers()
     )
-    late = await noise.start("late", echo)
+    late = await noise.start("late", echo_payload)
     introduce([north, south], late)
     await through(late.name, north, south)
 
 
-async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_frozen_relay_is_replaced(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libp2p_relay, "TICK_S", 0.2)
-    north, south, second = [await noise.start(name, echo) for name in ("north", "south", "second")]
+    north, south, second = [await noise.start(name, echo_payload) for name in ("north", "south", "second")]
     ends = [word for end in (north, south) for word in (end.name, end.key.hex())]
-    command = [sys.executable, "-P", "-c", RELAY_PROCESS, seed_of("hub").hex(), *ends]
+    command = [sys.executable, "-P", "-c", RELAY_PROCESS, derive_seed("hub").hex(), *ends]
     process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None
         async with process.stdout:
             address = (await process.stdout.receive_some()).decode().strip()
-        hub = Peer(name_of("hub"), key_of("hub"), (address,))
+        hub = Peer(build_peer_name("hub"), derive_public_key("hub"), (address,))
         for end, other in permutations((north, south)):
             end.transport.set_peers([hidden(other), hub, second.peer])
         await through(hub.name, north, south)
@@ -267,7 +280,7 @@ async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.Monke
 
 
 async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_relay, "LINGER_TICKS", 1_000)
     # Both ends ask for a circuit at once, so the direct connection is their third.
@@ -303,10 +316,12 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
 
 
 @pytest.mark.quick
-async def test_a_relay_serves_only_two_members_of_one_coalition(noise: Road, nursery: trio.Nursery) -> None:
+async def test_a_relay_serves_only_two_members_of_one_coalition(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     north, south, hub = await three(noise)
-    elsewhere = await noise.start("elsewhere", echo)
-    other = inside(hub).with_coalition(bytes(32), echo)
+    elsewhere = await noise.start("elsewhere", echo_payload)
+    other = inside(hub).with_coalition(bytes(32), echo_payload)
     await nursery.start(other.run)
     other.set_peers([hidden(elsewhere)])
     # This node would accept a circuit, so only the relay refuses.
@@ -324,7 +339,7 @@ async def test_a_relay_serves_only_two_members_of_one_coalition(noise: Road, nur
     assert await south.request_cosignature(hub, b"still a peer") == b"still a peer"
 
 
-async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) -> None:
+async def test_coalitions_share_a_circuit(noise: TransportHarness, nursery: trio.Nursery) -> None:
     north, south, hub = await three(noise)
 
     async def second(_peer: str, _payload: bytes) -> bytes:
@@ -340,10 +355,14 @@ async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) ->
 
 
 @pytest.mark.parametrize("bound", ["CIRCUITS_PER_PEER_MAX", "CIRCUITS_MAX"])
-async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyPatch, bound: str) -> None:
+async def test_a_relay_keeps_its_bounds(
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch, bound: str
+) -> None:
     monkeypatch.setattr(libp2p_relay, bound, 1)
     monkeypatch.setattr(libp2p_transport, "RELAYS_TRIED_MAX", 0)
-    north, south, west, hub = [await noise.start(name, echo) for name in ("north", "south", "west", "hub")]
+    north, south, west, hub = [
+        await noise.start(name, echo_payload) for name in ("north", "south", "west", "hub")
+    ]
     introduce([north, south, west], hub)
     await until(lambda: len(hub.transport.get_connected_peers()) == 3)
     # The newest circuit to a target takes the place of the one before.
@@ -353,8 +372,12 @@ async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyP
     assert (await asks(west, hub, south) is None) is (bound == "CIRCUITS_MAX")
 
 
-async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
-    north, south, west, hub = [await noise.start(name, echo) for name in ("north", "south", "west", "hub")]
+async def test_a_stalled_circuit_holds_up_no_other(
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, south, west, hub = [
+        await noise.start(name, echo_payload) for name in ("north", "south", "west", "hub")
+    ]
     introduce([north, south, west], hub)
     await through(hub.name, north, south, west)
     # West accepts circuits, and reads nothing.
@@ -382,8 +405,8 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_that_ignores_a_window_is_disconnected(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_a_peer_that_ignores_a_window_is_disconnected(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     inside(south)._host.set_stream_handler(RELAY_PROTOCOL, never_read)
     conn = get_direct_connection(inside(north)._swarm, derive_peer_id(south.key))
     assert conn is not None

@@ -35,14 +35,22 @@ from comity.gossip.libp2p_transport import LEGACY_REQUEST_PROTOCOL, PAUSE_S_MAX,
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
 from comity.gossip.transport import Peer, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError, TransportError
-from ears import echo
-from roads import DEADLINE_S, Road, Site, in_key_order, key_of, name_of, seed_of
+from gossip_listeners import echo_payload
+from transport_harness import (
+    DEADLINE_S,
+    TransportHarness,
+    TransportNode,
+    build_peer_name,
+    derive_public_key,
+    derive_seed,
+    sort_by_public_key,
+)
 
 pytestmark = pytest.mark.trio
 HERE = "/ip4/127.0.0.1/tcp/0"
 
 
-def swarm_of(site: Site) -> MembersSwarm:
+def swarm_of(site: TransportNode) -> MembersSwarm:
     assert isinstance(site.transport, Libp2pTransport)
     return site.transport._swarm
 
@@ -68,11 +76,11 @@ class Bare:
     """A host of the adapter without its transport: a member that keeps no manners."""
 
     def __init__(self, name: str, members: Iterable[str]) -> None:
-        self.host = build_host(seed_of(name), "noise")
+        self.host = build_host(derive_seed(name), "noise")
         swarm = self.host.get_network()
         assert isinstance(swarm, MembersSwarm)
         self.swarm = swarm
-        self.swarm.members = frozenset(derive_peer_id(key_of(member)) for member in members)
+        self.swarm.members = frozenset(derive_peer_id(derive_public_key(member)) for member in members)
         self.scope = trio.CancelScope()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
@@ -85,11 +93,11 @@ class Bare:
     def address(self) -> str:
         return str(self.host.get_transport_addrs()[0])
 
-    async def connect(self, site: Site) -> None:
+    async def connect(self, site: TransportNode) -> None:
         with trio.fail_after(DEADLINE_S):
             await self.swarm.dial(site.peer.addresses[0], derive_peer_id(site.key))
 
-    async def stream(self, site: Site, protocol: TProtocol = LEGACY_REQUEST_PROTOCOL) -> INetStream:
+    async def stream(self, site: TransportNode, protocol: TProtocol = LEGACY_REQUEST_PROTOCOL) -> INetStream:
         with trio.fail_after(DEADLINE_S):
             return await self.host.new_stream(derive_peer_id(site.key), [protocol])
 
@@ -137,16 +145,16 @@ async def bare(nursery: trio.Nursery) -> Bare:
 
 
 @pytest.fixture
-async def north(noise: Road) -> Site:
+async def north(noise: TransportHarness) -> TransportNode:
     """A node that admits the bare host."""
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
+    north = await noise.start("north", echo_payload)
+    north.transport.set_peers([Peer(build_peer_name("visitor"), derive_public_key("visitor"))])
     return north
 
 
-async def dialler_and_target(noise: Road) -> tuple[Site, Site]:
+async def dialler_and_target(noise: TransportHarness) -> tuple[TransportNode, TransportNode]:
     """Two nodes. The second knows the key of the first, and no address."""
-    north, south = [await noise.start(name, echo) for name in in_key_order("north", "south")]
+    north, south = [await noise.start(name, echo_payload) for name in sort_by_public_key("north", "south")]
     south.transport.set_peers([Peer(north.name, north.key)])
     return north, south
 
@@ -160,7 +168,7 @@ async def wait_while(condition: Callable[[], object]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("security", ["noise", "tls"])
 async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, security: str) -> None:
-    north, south = await Road(security, nursery).pair(echo, echo)
+    north, south = await TransportHarness(security, nursery).start_pair(echo_payload, echo_payload)
     swarm = swarm_of(north)
     connections = swarm.get_connections(derive_peer_id(south.key))
     # Two for a moment, where both have dialled.
@@ -174,20 +182,20 @@ async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, securit
 @pytest.mark.slow
 async def test_a_node_that_prefers_tls_meets_one_that_knows_noise_only(nursery: trio.Nursery) -> None:
     for first, second in (("noise", "tls"), ("tls", "noise")):
-        a, b = in_key_order("north", "south")
-        dialler = await Road(first, nursery).start(a, echo)
-        dialled = await Road(second, nursery).start(b, echo)
+        a, b = sort_by_public_key("north", "south")
+        dialler = await TransportHarness(first, nursery).start(a, echo_payload)
+        dialled = await TransportHarness(second, nursery).start(b, echo_payload)
         dialler.transport.set_peers([dialled.peer])
         dialled.transport.set_peers([dialler.peer])
-        await dialler.sees(dialled)
+        await dialler.wait_for_peer(dialled)
         assert await dialler.request_cosignature(dialled, b"x") == b"x"
         await dialler.stop()
         await dialled.stop()
 
 
-async def test_a_stranger_on_the_wire_gets_no_stream(noise: Road, bare: Bare) -> None:
+async def test_a_stranger_on_the_wire_gets_no_stream(noise: TransportHarness, bare: Bare) -> None:
     """The handshake proves that it is a stranger, and the connection ends there."""
-    north = await noise.start("north", echo)
+    north = await noise.start("north", echo_payload)
     # Whether the dial still succeeds depends on who is quicker: the refusal comes after the handshake.
     with contextlib.suppress(TransportError):
         await bare.connect(north)
@@ -197,13 +205,13 @@ async def test_a_stranger_on_the_wire_gets_no_stream(noise: Road, bare: Bare) ->
     assert tcp_sockets(swarm_of(north)) == []
 
 
-async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Road) -> None:
+async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: TransportHarness) -> None:
     """Another node answers at a member's address: nothing is ever said to it."""
-    first, second = in_key_order("north", "south")
-    north = await noise.start(first, echo)
-    impostor = await noise.start("impostor", echo)
+    first, second = sort_by_public_key("north", "south")
+    north = await noise.start(first, echo_payload)
+    impostor = await noise.start("impostor", echo_payload)
     impostor.transport.set_peers([north.peer])
-    absent = Peer(name_of(second), key_of(second), impostor.peer.addresses)
+    absent = Peer(build_peer_name(second), derive_public_key(second), impostor.peer.addresses)
     with trio.fail_after(DEADLINE_S), pytest.raises(TransportError, match="failed to upgrade security"):
         await swarm_of(north).dial(absent.addresses[0], derive_peer_id(absent.transport_key))
     north.transport.set_peers([absent])
@@ -213,9 +221,9 @@ async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Road) 
 
 
 @pytest.mark.slow
-async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> None:
-    north = await noise.start("north", echo)
-    south = await noise.start("south", echo)
+async def test_two_that_dial_each_other_at_once_are_connected(noise: TransportHarness) -> None:
+    north = await noise.start("north", echo_payload)
+    south = await noise.start("south", echo_payload)
     for one, other in ((north, south), (south, north)):
         swarm_of(one).members = frozenset({derive_peer_id(other.key)})
     with trio.fail_after(DEADLINE_S):
@@ -228,72 +236,77 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> No
     assert len(swarm_of(north).get_connections()) == 2
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
-    await north.sees(south)
-    await south.sees(north)
+    await north.wait_for_peer(south)
+    await south.wait_for_peer(north)
     assert await north.request_cosignature(south, b"1") == b"1"
     assert await south.request_cosignature(north, b"2") == b"2"
 
 
 @pytest.mark.slow
-async def test_a_node_that_only_dials_out_can_be_asked(noise: Road, nursery: trio.Nursery) -> None:
+async def test_a_node_that_only_dials_out_can_be_asked(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     """Whichever of the two has the smaller key."""
-    for inner_name, outer_name in (in_key_order("north", "south"), in_key_order("north", "south")[::-1]):
-        outer = await noise.start(outer_name, echo)
-        transport = Libp2pTransport(seed_of(inner_name), [], echo, Random(1))
-        inner = Site(inner_name, transport, tuple)
+    for inner_name, outer_name in (
+        sort_by_public_key("north", "south"),
+        sort_by_public_key("north", "south")[::-1],
+    ):
+        outer = await noise.start(outer_name, echo_payload)
+        transport = Libp2pTransport(derive_seed(inner_name), [], echo_payload, Random(1))
+        inner = TransportNode(inner_name, transport, tuple)
         await nursery.start(inner.run)
         outer.transport.set_peers([inner.peer])
         inner.transport.set_peers([outer.peer])
-        await outer.sees(inner)
+        await outer.wait_for_peer(inner)
         assert await outer.request_cosignature(inner, b"x") == b"x"
         await inner.stop()
         await outer.stop()
 
 
 async def test_a_peer_that_connects_ends_the_pause(
-    noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 60.0)
     monkeypatch.setattr(libp2p_transport, "DIAL_HEAD_START_S", 0.0)
-    outer = await noise.start("north", echo)
-    outer.transport.set_peers([Peer(name_of("south"), key_of("south"))])
+    outer = await noise.start("north", echo_payload)
+    outer.transport.set_peers([Peer(build_peer_name("south"), derive_public_key("south"))])
     await trio.testing.wait_all_tasks_blocked(0.01)
-    inner = Site("south", Libp2pTransport(seed_of("south"), [], echo, Random(1)), tuple)
+    inner = TransportNode("south", Libp2pTransport(derive_seed("south"), [], echo_payload, Random(1)), tuple)
     inner.transport.set_peers([outer.peer])
     await nursery.start(inner.run)
-    await outer.sees(inner)
+    await outer.wait_for_peer(inner)
 
 
-async def test_each_of_several_addresses_is_tried(noise: Road) -> None:
+async def test_each_of_several_addresses_is_tried(noise: TransportHarness) -> None:
     north, south = await dialler_and_target(noise)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         dead = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
         north.transport.set_peers([Peer(south.name, south.key, (dead, *south.peer.addresses))])
-        await north.sees(south)
+        await north.wait_for_peer(south)
 
 
-async def test_a_name_is_resolved_by_the_system(noise: Road) -> None:
+async def test_a_name_is_resolved_by_the_system(noise: TransportHarness) -> None:
     north, south = await dialler_and_target(noise)
     address = f"/dns4/localhost/tcp/{port_of(south.peer.addresses[0])}"
     north.transport.set_peers([Peer(south.name, south.key, (address,))])
-    await north.sees(south)
+    await north.wait_for_peer(south)
 
 
-async def test_a_new_address_ends_the_pause(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_address_ends_the_pause(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 60.0)
     north, south = await dialler_and_target(noise)
     north.transport.set_peers([Peer(south.name, south.key)])
     await trio.testing.wait_all_tasks_blocked(0.01)
     north.transport.set_peers([south.peer])
-    await north.sees(south)
+    await north.wait_for_peer(south)
 
 
 async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
     def pauses(seed: int) -> list[float]:
-        transport = Libp2pTransport(seed_of("north"), [], echo, Random(seed))
+        transport = Libp2pTransport(derive_seed("north"), [], echo_payload, Random(seed))
         return [transport._compute_backoff_s(failures) for failures in range(20)]
 
     assert pauses(1) == pauses(1) != pauses(2)
@@ -303,9 +316,9 @@ async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
 
 
 @pytest.mark.slow
-async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, north: Site) -> None:
+async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, north: TransportNode) -> None:
     swarm = swarm_of(north)
-    visitor = derive_peer_id(key_of("visitor"))
+    visitor = derive_peer_id(derive_public_key("visitor"))
 
     async def visit() -> None:
         await bare.connect(north)
@@ -330,7 +343,7 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, no
 
 @pytest.mark.slow
 async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
-    bare: Bare, north: Site
+    bare: Bare, north: TransportNode
 ) -> None:
     bare.swarm.connection_config.max_connections_per_peer = 100
     dialled: list[INetConn] = []
@@ -344,8 +357,8 @@ async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
     assert len(swarm_of(north).get_connections()) == CONNECTIONS_PER_PEER_MAX
 
 
-async def test_the_connection_of_a_removed_peer_is_closed(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_the_connection_of_a_removed_peer_is_closed(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     north.transport.set_peers([])
     assert tcp_sockets(swarm_of(north)) == []
     await wait_while(swarm_of(south).get_connections)
@@ -356,7 +369,7 @@ async def test_the_connection_of_a_removed_peer_is_closed(noise: Road) -> None:
     await wait_while(lambda: north.transport._nursery.child_tasks)
 
 
-async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Site) -> None:
+async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: TransportNode) -> None:
     await bare.connect(north)
     held = [await bare.swarm.new_stream(derive_peer_id(north.key)) for _ in range(STREAMS_PER_PEER_MAX)]
     for stream in held:
@@ -365,12 +378,12 @@ async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Site) 
         await bare.stream(north)
     await held[0].reset()
     await wait_while(
-        lambda: swarm_of(north)._streams[derive_peer_id(key_of("visitor"))] == STREAMS_PER_PEER_MAX
+        lambda: swarm_of(north)._streams[derive_peer_id(derive_public_key("visitor"))] == STREAMS_PER_PEER_MAX
     )
     assert (await bare.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
 
 
-async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: Site) -> None:
+async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: TransportNode) -> None:
     """A peer that asks on a new stream has given up the old one, whether we know of its end or not."""
     await bare.connect(north)
     first = await bare.stream(north)
@@ -385,7 +398,7 @@ async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: Site
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("protocol", ["/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", ""])
-async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, north: Site) -> None:
+async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, north: TransportNode) -> None:
     await bare.connect(north)
     with pytest.raises(StreamFailure):
         await bare.stream(north, TProtocol(protocol))
@@ -394,7 +407,7 @@ async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, no
 
 @pytest.mark.parametrize("security", ["noise", "tls"])
 async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security) -> None:
-    swarm = build_host(seed_of("north"), security).get_network()
+    swarm = build_host(derive_seed("north"), security).get_network()
     assert isinstance(swarm, MembersSwarm)
     offered = list(swarm.upgrader.security_multistream.transports)
     assert offered == (["/noise"] if security == "noise" else ["/tls/1.0.0", "/noise"])
@@ -402,8 +415,8 @@ async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security
     assert PLAINTEXT_PROTOCOL_ID not in offered
 
 
-async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: Road) -> None:
-    north, south = await noise.pair(echo, echo)
+async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: TransportHarness) -> None:
+    north, south = await noise.start_pair(echo_payload, echo_payload)
     near, far = (tcp_sockets(swarm_of(site)) for site in (north, south))
     assert near
     assert far
@@ -414,15 +427,15 @@ async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: Road)
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 20_000
 
 
-async def test_stopping_leaves_no_listener_task_or_descriptor(noise: Road) -> None:
-    await noise.pair(echo, echo)
+async def test_stopping_leaves_no_listener_task_or_descriptor(noise: TransportHarness) -> None:
+    await noise.start_pair(echo_payload, echo_payload)
     tasks, opened = trio.lowlevel.current_statistics().tasks_living, descriptors()
-    third = await noise.start("east", echo)
-    fourth = await noise.start("west", echo)
+    third = await noise.start("east", echo_payload)
+    fourth = await noise.start("west", echo_payload)
     third.transport.set_peers([fourth.peer])
     fourth.transport.set_peers([third.peer])
-    await third.sees(fourth)
-    await fourth.sees(third)
+    await third.wait_for_peer(fourth)
+    await fourth.wait_for_peer(third)
     port = port_of(third.peer.addresses[0])
     await third.stop()
     await fourth.stop()
@@ -433,20 +446,22 @@ async def test_stopping_leaves_no_listener_task_or_descriptor(noise: Road) -> No
     assert not descriptors() - opened
 
 
-async def through_a_relay(noise: Road, nursery: trio.Nursery) -> tuple[Site, Site, Relay]:
+async def through_a_relay(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> tuple[TransportNode, TransportNode, Relay]:
     """Two nodes, of which the first dials the second over a relay."""
     north, south = await dialler_and_target(noise)
     relay = Relay(south.peer.addresses[0])
     await nursery.start(relay.run)
     north.transport.set_peers([Peer(south.name, south.key, (relay.address,))])
-    await north.sees(south)
-    await south.sees(north)
+    await north.wait_for_peer(south)
+    await south.wait_for_peer(north)
     return north, south, relay
 
 
 @pytest.mark.slow
 async def test_a_silent_connection_is_replaced(
-    noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "SILENT_S_MIN", 0.0)
     north, south, relay = await through_a_relay(noise, nursery)
@@ -455,13 +470,15 @@ async def test_a_silent_connection_is_replaced(
         with pytest.raises(RequestError) as caught:
             await north.request_cosignature(south, b"", timeout_s=0.02)
         assert caught.value.reason is RequestFailureReason.TIMEOUT
-    await north.sees(south, up=False)
-    await north.sees(south)
+    await north.wait_for_peer(south, up=False)
+    await north.wait_for_peer(south)
     assert await north.request_cosignature(south, b"x") == b"x"
 
 
 @pytest.mark.slow
-async def test_stopping_is_quick_with_a_peer_that_does_not_read(noise: Road, nursery: trio.Nursery) -> None:
+async def test_stopping_is_quick_with_a_peer_that_does_not_read(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     """The socket is full, so that every farewell would block."""
     north, _, relay = await through_a_relay(noise, nursery)
     relay.hold()
@@ -474,26 +491,26 @@ async def test_stopping_is_quick_with_a_peer_that_does_not_read(noise: Road, nur
     assert trio.current_time() - began < libp2p_host.CLOSE_TIMEOUT_S / 2
 
 
-async def test_a_port_in_use_is_an_error(noise: Road) -> None:
-    north = await noise.start("north", echo)
-    second = Libp2pTransport(seed_of("south"), north.peer.addresses, echo, Random(1))
+async def test_a_port_in_use_is_an_error(noise: TransportHarness) -> None:
+    north = await noise.start("north", echo_payload)
+    second = Libp2pTransport(derive_seed("south"), north.peer.addresses, echo_payload, Random(1))
     with trio.fail_after(DEADLINE_S), pytest.raises(ConfigError, match="Cannot listen on"):
         await second.run()
 
 
 async def test_an_address_of_another_machine_is_an_error() -> None:
     for address in ("/ip4/192.0.2.1/tcp/0", "/ip4/192.0.2.1/tcp/4001"):
-        transport = Libp2pTransport(seed_of("north"), [address], echo, Random(1))
+        transport = Libp2pTransport(derive_seed("north"), [address], echo_payload, Random(1))
         with trio.fail_after(DEADLINE_S), pytest.raises((ConfigError, ExceptionGroup)) as caught:
             await transport.run()
         assert caught.type is ConfigError or caught.group_contains(ConfigError)
     with pytest.raises(ConfigError):
-        await Libp2pTransport(seed_of("north"), ["/dns4/localhost/tcp/0"], echo, Random(1)).run()
+        await Libp2pTransport(derive_seed("north"), ["/dns4/localhost/tcp/0"], echo_payload, Random(1)).run()
 
 
 async def test_late_arrivals_at_a_closed_nursery_are_no_failure() -> None:
     async def stop_with(*errors: Exception) -> None:
-        host = build_host(seed_of("north"), "noise")
+        host = build_host(derive_seed("north"), "noise")
         swarm = host.get_network()
         assert isinstance(swarm, MembersSwarm)
         async with run_host(host, swarm, []):
@@ -521,5 +538,5 @@ async def test_keys_that_are_none_are_refused() -> None:
         build_host(b"short", "noise")
     with pytest.raises(ConfigError):
         derive_peer_id(b"short")
-    assert isinstance(build_host(seed_of("north"), "noise"), BasicHost)
-    assert build_host(seed_of("north"), "noise").get_public_key().to_bytes() == key_of("north")
+    assert isinstance(build_host(derive_seed("north"), "noise"), BasicHost)
+    assert build_host(derive_seed("north"), "noise").get_public_key().to_bytes() == derive_public_key("north")

@@ -12,15 +12,18 @@ from trio.testing import MockClock
 from comity.gossip.gossip import BURST, compute_accepted_message_rate
 from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError
-from ears import Ear, echo, port
+from gossip_listeners import GossipRecorder, echo_payload, get_gossip
 from memory_network import MemoryNetwork, MemoryTransport
-from roads import Site, key_of
+from transport_harness import TransportNode, derive_public_key
 
 pytestmark = pytest.mark.trio
 
 
-async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> list[Site]:
-    sites = [Site(name, MemoryTransport(network, key_of(name), echo), tuple) for name in names]
+async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> list[TransportNode]:
+    sites = [
+        TransportNode(name, MemoryTransport(network, derive_public_key(name), echo_payload), tuple)
+        for name in names
+    ]
     for site in sites:
         site.transport.set_peers([other.peer for other in sites if other is not site])
         await nursery.start(site.run)
@@ -64,14 +67,14 @@ async def test_a_partition_separates_and_heals(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
     a, b, c = await meet(network, nursery, "a", "b", "c")
     network.partition([a.peer, b.peer])
-    await a.sees(c, up=False)
-    await c.sees(b, up=False)
+    await a.wait_for_peer(c, up=False)
+    await c.wait_for_peer(b, up=False)
     assert await a.request_cosignature(b, b"x") == b"x"
     with pytest.raises(RequestError) as caught:
         await c.request_cosignature(a, b"")
     assert caught.value.reason is RequestFailureReason.UNREACHABLE
-    network.heal()
-    await c.sees(a)
+    network.heal_partitions()
+    await c.wait_for_peer(a)
     assert await c.request_cosignature(a, b"x") == b"x"
 
 
@@ -94,21 +97,21 @@ async def test_who_floods_by_gossip_is_heard_at_its_pace(
 ) -> None:
     network = MemoryNetwork(Random(1))
     a, b, c = await meet(network, nursery, "a", "b", "c")
-    ear = Ear(c, nursery)
+    ear = GossipRecorder(c, nursery)
     for count, after_s in ((BURST, 0.0), (BURST + 3, 3 / compute_accepted_message_rate(3))):
         autojump_clock.jump(after_s)
         for _ in range(10 * BURST):
-            port(a).publish(b"much")
+            get_gossip(a).publish(b"much")
         await trio.testing.wait_all_tasks_blocked()
         assert len(ear.heard) == count
     # It is one author's, and not everybody's.
-    port(b).publish(b"a word")
-    await ear.hears(b"a word")
+    get_gossip(b).publish(b"a word")
+    await ear.wait_for_message(b"a word")
 
 
 async def test_two_nodes_of_one_key_do_not_run_at_once(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
     await meet(network, nursery, "a")
     with pytest.raises(ExceptionGroup) as caught:
-        await MemoryTransport(network, key_of("a"), echo).run()
+        await MemoryTransport(network, derive_public_key("a"), echo_payload).run()
     assert caught.group_contains(ConfigError)

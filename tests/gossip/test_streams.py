@@ -22,8 +22,8 @@ from comity.gossip.streams import (
 )
 from comity.gossip.transport import ConnectionLimits, RequestError, RequestFailureReason
 from comity.protocol.errors import TransportError
-from ears import echo
-from roads import DEADLINE_S
+from gossip_listeners import echo_payload
+from transport_harness import DEADLINE_S
 
 pytestmark = pytest.mark.trio
 PEER = "spiffe://south.example/node/n1"
@@ -241,7 +241,7 @@ async def test_a_second_answer_is_ignored() -> None:
 @pytest.mark.parametrize("hostile", [b"\xff" * 8, encode_frame(response(0))], ids=["too long", "an answer"])
 async def test_a_peer_that_asks_against_the_rules_ends_the_stream(hostile: bytes) -> None:
     wire = Wire()
-    async with running(ResponseStream(PEER, wire, echo, ConnectionLimits())) as ended:
+    async with running(ResponseStream(PEER, wire, echo_payload, ConnectionLimits())) as ended:
         wire.say(request(0, b"fine"))
         assert await wire.heard(1) == [response(0, b"fine")]
         wire.say(hostile)

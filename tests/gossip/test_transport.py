@@ -12,8 +12,15 @@ import trio
 
 from comity.gossip.transport import ConnectionLimits, Peer, PeerEvent, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError
-from ears import echo
-from roads import DEADLINE_S, Road, drain, in_key_order, key_of, name_of
+from gossip_listeners import echo_payload
+from transport_harness import (
+    DEADLINE_S,
+    TransportHarness,
+    build_peer_name,
+    derive_public_key,
+    drain,
+    sort_by_public_key,
+)
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 
@@ -48,22 +55,22 @@ async def fails(reason: RequestFailureReason, request: Awaitable[bytes]) -> None
     assert caught.value.reason is reason
 
 
-async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: Road) -> None:
+async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: TransportHarness) -> None:
     async def greet(peer: str, payload: bytes) -> bytes:
         return b"%s from %s" % (payload, peer.encode())
 
-    north, south = await road.pair(greet, greet)
+    north, south = await road.start_pair(greet, greet)
     assert await north.request_cosignature(south, b"hello") == b"hello from " + north.name.encode()
     assert await south.request_cosignature(north, b"") == b" from " + south.name.encode()
 
 
-async def test_a_mebibyte_goes_both_ways(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_a_mebibyte_goes_both_ways(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     payload = os.urandom(1 << 20)
     assert await north.request_cosignature(south, payload) == payload
 
 
-async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
+async def test_many_requests_at_once_are_not_mixed(road: TransportHarness) -> None:
     """Large and small, answered in another order than asked, in both directions."""
     gates: dict[bytes, trio.Event] = {bytes([n]): trio.Event() for n in range(24)}
     waiting = 0
@@ -77,7 +84,7 @@ async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
         await gates[payload[:1]].wait()
         return payload[::-1]
 
-    north, south = await road.pair(scrambled, scrambled)
+    north, south = await road.start_pair(scrambled, scrambled)
     rng = Random(3)
     answers: dict[tuple[str, bytes], bytes] = {}
 
@@ -99,9 +106,9 @@ async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
     assert all(answer == payload[::-1] for (_, payload), answer in answers.items())
 
 
-async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Road) -> None:
+async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: TransportHarness) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate)
+    north, south = await road.start_pair(echo_payload, gate)
     with pytest.raises(RequestError) as caught:
         await north.request_cosignature(south, b"slow", timeout_s=0.05)
     assert (caught.value.reason, caught.value.peer) == (RequestFailureReason.TIMEOUT, south.name)
@@ -111,18 +118,19 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
 
 
 @pytest.mark.quick
-async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_an_unknown_peer_is_not_a_member(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     await fails(
-        RequestFailureReason.NOT_A_MEMBER, north.transport.request(name_of("nobody"), b"", timeout_s=1)
+        RequestFailureReason.NOT_A_MEMBER,
+        north.transport.request(build_peer_name("nobody"), b"", timeout_s=1),
     )
     assert await north.request_cosignature(south, b"still") == b"still"
 
 
 @pytest.mark.quick
-async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
-    north = await road.start("north", echo)
-    south = await road.start("south", echo)
+async def test_a_peer_that_is_down_is_unreachable_at_once(road: TransportHarness) -> None:
+    north = await road.start("north", echo_payload)
+    south = await road.start("south", echo_payload)
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
@@ -132,38 +140,38 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-async def test_a_stranger_is_refused(road: Road) -> None:
+async def test_a_stranger_is_refused(road: TransportHarness) -> None:
     """The stranger dials first, and the others have long met when it is looked at again."""
-    stranger_name, north_name, south_name = in_key_order("north", "south", "stranger")
+    stranger_name, north_name, south_name = sort_by_public_key("north", "south", "stranger")
     gate = Gate()
     north = await road.start(north_name, gate)
-    south = await road.start(south_name, echo)
-    stranger = await road.start(stranger_name, echo)
+    south = await road.start(south_name, echo_payload)
+    stranger = await road.start(stranger_name, echo_payload)
     stranger.transport.set_peers([north.peer])
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
-    await south.sees(north)
+    await south.wait_for_peer(north)
     await fails(RequestFailureReason.UNREACHABLE, stranger.request_cosignature(north, b"let me in"))
     assert stranger.transport.get_connected_peers() == frozenset()
     assert gate.seen == []
     # It was refused for who it is: named by north, it is let in.
     north.transport.set_peers([south.peer, stranger.peer])
-    await stranger.sees(north)
+    await stranger.wait_for_peer(north)
     gate.open()
     assert await stranger.request_cosignature(north, b"again") == b"again"
 
 
-async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_a_peer_that_restarts_is_connected_again(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     events = north.transport.subscribe()
     assert list(drain(events)) == [PeerEvent(south.name, up=True)]
     await south.stop()
-    await north.sees(south, up=False)
+    await north.wait_for_peer(south, up=False)
     await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))
-    back = await road.start("south", echo, again=south)
+    back = await road.start("south", echo_payload, again=south)
     back.transport.set_peers([north.peer])
-    await north.sees(back)
-    await back.sees(north)
+    await north.wait_for_peer(back)
+    await back.wait_for_peer(north)
     assert await north.request_cosignature(back, b"welcome") == b"welcome"
     assert await back.request_cosignature(north, b"thanks") == b"thanks"
     assert list(drain(events)) == [PeerEvent(south.name, up=False), PeerEvent(south.name, up=True)]
@@ -171,9 +179,9 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -> None:
+async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: TransportHarness) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate)
+    north, south = await road.start_pair(echo_payload, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
             asking.start_soon(fails, RequestFailureReason.CLOSED, north.request_cosignature(south, b"held"))
@@ -181,18 +189,18 @@ async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -
             north.transport.set_peers([])
             assert north.transport.get_connected_peers() == frozenset()
 
-    await south.sees(north, up=False)
+    await south.wait_for_peer(north, up=False)
     await fails(RequestFailureReason.NOT_A_MEMBER, north.request_cosignature(south, b""))
     north.transport.set_peers([south.peer])
-    await north.sees(south)
-    await south.sees(north)
+    await north.wait_for_peer(south)
+    await south.wait_for_peer(north)
     gate.open()
     assert await north.request_cosignature(south, b"again") == b"again"
 
 
-async def test_requests_end_when_the_peer_stops(road: Road) -> None:
+async def test_requests_end_when_the_peer_stops(road: TransportHarness) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate)
+    north, south = await road.start_pair(echo_payload, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
             asking.start_soon(fails, RequestFailureReason.CLOSED, north.request_cosignature(south, b"held"))
@@ -200,10 +208,10 @@ async def test_requests_end_when_the_peer_stops(road: Road) -> None:
             await south.stop()
 
 
-async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
+async def test_more_than_the_peer_allows_is_answered_busy(road: TransportHarness) -> None:
     gate = Gate()
-    north, south = await road.pair(
-        echo, gate, bounds=(ConnectionLimits(in_flight=5), ConnectionLimits(in_flight=2))
+    north, south = await road.start_pair(
+        echo_payload, gate, bounds=(ConnectionLimits(in_flight=5), ConnectionLimits(in_flight=2))
     )
     reasons: list[RequestFailureReason] = []
     answers: list[bytes] = []
@@ -225,9 +233,11 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
     assert await north.request_cosignature(south, b"later") == b"later"
 
 
-async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
+async def test_more_than_our_own_window_waits_for_a_place(road: TransportHarness) -> None:
     gate = Gate()
-    north, south = await road.pair(echo, gate, bounds=(ConnectionLimits(in_flight=2), ConnectionLimits()))
+    north, south = await road.start_pair(
+        echo_payload, gate, bounds=(ConnectionLimits(in_flight=2), ConnectionLimits())
+    )
     answers: list[bytes] = []
 
     async def ask(payload: bytes) -> None:
@@ -248,12 +258,14 @@ async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
 
 
 @pytest.mark.quick
-async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest.LogCaptureFixture) -> None:
+async def test_what_is_larger_than_a_frame_is_refused(
+    road: TransportHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     async def tenfold(_peer: str, payload: bytes) -> bytes:
         return payload * 10
 
     small = ConnectionLimits(frame_bytes=1_000)
-    north, south = await road.pair(echo, tenfold, bounds=(small, small))
+    north, south = await road.start_pair(echo_payload, tenfold, bounds=(small, small))
     assert await north.request_cosignature(south, bytes(100)) == bytes(1_000)
     for size in (101, 1_001):
         await fails(RequestFailureReason.TOO_LARGE, north.request_cosignature(south, bytes(size)))
@@ -261,14 +273,14 @@ async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest
 
 
 async def test_a_handler_that_fails_fails_one_request_only(
-    road: Road, caplog: pytest.LogCaptureFixture
+    road: TransportHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def picky(_peer: str, payload: bytes) -> bytes:
         if payload == b"bad":
             raise ValueError("secret detail")
         return payload
 
-    north, south = await road.pair(echo, picky)
+    north, south = await road.start_pair(echo_payload, picky)
     with caplog.at_level(logging.CRITICAL), pytest.raises(RequestError) as caught:
         await north.request_cosignature(south, b"bad")
     assert caught.value.reason is RequestFailureReason.FAILED
@@ -276,27 +288,27 @@ async def test_a_handler_that_fails_fails_one_request_only(
     assert await north.request_cosignature(south, b"good") == b"good"
 
 
-async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
+async def test_a_transport_that_does_not_run_reaches_nobody(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
     await north.stop()
     assert north.transport.get_connected_peers() == frozenset()
     await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))
 
 
 @pytest.mark.quick
-async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
-    twice = [south.peer, Peer(south.name, key_of("other"))]
-    one_key = [south.peer, Peer(name_of("other"), south.key)]
+async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
+    twice = [south.peer, Peer(south.name, derive_public_key("other"))]
+    one_key = [south.peer, Peer(build_peer_name("other"), south.key)]
     for wrong in (twice, one_key, [south.peer, north.peer]):
         with pytest.raises(ConfigError):
             north.transport.set_peers(wrong)
     assert await north.request_cosignature(south, b"still") == b"still"
 
 
-async def test_a_new_key_under_an_old_name_is_another_node(road: Road) -> None:
-    north, south = await road.pair(echo, echo)
-    north.transport.set_peers([Peer(south.name, key_of("other"), south.peer.addresses)])
+async def test_a_new_key_under_an_old_name_is_another_node(road: TransportHarness) -> None:
+    north, south = await road.start_pair(echo_payload, echo_payload)
+    north.transport.set_peers([Peer(south.name, derive_public_key("other"), south.peer.addresses)])
     assert north.transport.get_connected_peers() == frozenset()
-    await south.sees(north, up=False)
+    await south.wait_for_peer(north, up=False)
     await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from comity.gossip.transport import ConnectionFault, Peer, PeerFault
-from ears import echo
-from roads import DEADLINE_S, Road, Site, key_of
+from gossip_listeners import echo_payload
+from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_public_key
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +23,7 @@ async def until(condition: Callable[[], bool]) -> None:
                 await trio.sleep_forever()
 
 
-async def fault_of(site: Site, other: str, wanted: ConnectionFault) -> PeerFault:
+async def fault_of(site: TransportNode, other: str, wanted: ConnectionFault) -> PeerFault:
     """Wait until a site finds this fault of a peer."""
     await until(
         lambda: (
@@ -34,37 +34,37 @@ async def fault_of(site: Site, other: str, wanted: ConnectionFault) -> PeerFault
     return site.transport.get_peer_faults()[other]
 
 
-async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: Road) -> None:
-    north, south = await noise.start("north", echo), await noise.start("south", echo)
+async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: TransportHarness) -> None:
+    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
     await fault_of(north, south.name, ConnectionFault.UNREACHABLE)
 
 
-async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) -> None:
-    north, south = await noise.start("north", echo), await noise.start("south", echo)
+async def test_another_node_at_an_address_is_a_fault_of_identity(noise: TransportHarness) -> None:
+    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     (address,) = south.peer.addresses
-    north.transport.set_peers([Peer(south.name, key_of("another"), (address,))])
+    north.transport.set_peers([Peer(south.name, derive_public_key("another"), (address,))])
     found = await fault_of(north, south.name, ConnectionFault.OTHER_KEY)
     assert found.detail == address
 
 
-async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> None:
-    north, south = await noise.start("north", echo), await noise.start("south", echo)
+async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: TransportHarness) -> None:
+    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     north.transport.set_peers([south.peer])
     await fault_of(north, south.name, ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
-    await north.sees(south)
+    await north.wait_for_peer(south)
     assert north.transport.get_peer_faults() == {}
 
 
 async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
-    noise: Road, monkeypatch: pytest.MonkeyPatch
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.gossip.libp2p_transport.PAUSE_S_MAX", 0.4)
-    north = await noise.start("north", echo)
-    twins = [await noise.start("south", echo) for _ in range(2)]
+    north = await noise.start("north", echo_payload)
+    twins = [await noise.start("south", echo_payload) for _ in range(2)]
     north.transport.set_peers([Peer(twins[0].name, twins[0].key)])
     for twin in twins:
         twin.transport.set_peers([north.peer])

@@ -9,7 +9,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from neighbours import FOLDER, ROOT, python_environment
+from third_party_environments import FOLDER, ROOT, install_python_environment
 
 pytestmark = pytest.mark.xdist_group("extras")
 
@@ -66,7 +66,7 @@ def programs(choice):
     FOLDER.mkdir(exist_ok=True)
     overrides = FOLDER / f"extras-{choice}.txt"
     overrides.write_text("\n".join([*SETTINGS["tool"]["uv"]["override-dependencies"], *overriding]))
-    return python_environment(
+    return install_python_environment(
         f"extras-{choice}", *arguments, "--override", overrides, *RANGES, *tools, "-e", "."
     )
 

@@ -13,18 +13,24 @@ import pytest
 import trio
 
 import comity
-from api_calls import approver, equip
+from api_calls import create_approver, publish_automation_credential
 from comity.node.client import ReleaseRequest
 from comity.protocol.bodies.governance import AssetRule, Release
-from houses import found, inhabited, short_folder
-from neighbours import conda_environment
-from page_visits import OFFICER, ask_for_pooled, issue, pair, with_page
-from ports import free_ports
-from proxies import proxy
-from scripted import make
-from studies import eventually
-from waiting import Wait
-from world import NORTH, SOUTH, policy_body
+from in_process_nodes import create_coalition, create_short_temp_dir, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from ports import find_free_ports
+from proxies import run_proxy
+from script_clinic import run_source_step
+from study_coalitions import wait_until_truthy
+from third_party_environments import install_conda_environment
+from waiting import PollTimer
+from web_ui_actions import (
+    OFFICER,
+    enable_web_ui,
+    issue_browser_credential,
+    run_members_with_web_ui,
+    submit_deferred_step,
+)
 
 pytestmark = pytest.mark.xdist_group("firefox")
 PACKAGES = ("firefox=157", "geckodriver=0.37")
@@ -65,9 +71,9 @@ class Firefox:
     async def element(self, selector, text=""):
         """Wait for an element that has a text."""
         script = "return [...document.querySelectorAll(arguments[0])].find(e => e.textContent.includes(arguments[1]))"
-        wait = Wait(30)
+        wait = PollTimer(30)
         while not (reference := await self.run(script, selector, text)):
-            await wait.let_run((selector, text, await self.run("return document.body?.innerText")))
+            await wait.pause_async((selector, text, await self.run("return document.body?.innerText")))
         return f"element/{next(iter(reference.values()))}"
 
     async def press(self, selector, text=""):
@@ -75,7 +81,7 @@ class Firefox:
 
     async def enter(self, house):
         """Come in by a link, and open *Your key*. Returns the page's address."""
-        link = (await house.ask(lambda client: client.create_web_ui_link(), "operator"))["link"]
+        link = (await house.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
         await self.call("url", url=link)
         await self.element("#title")
         await self.press("nav a", "Your key")
@@ -85,7 +91,7 @@ class Firefox:
 @contextmanager
 def firefox(folder):
     """A browser whose profile and downloads are in a folder."""
-    programs, (port, other) = conda_environment("firefox", *PACKAGES), free_ports(2)
+    programs, (port, other) = install_conda_environment("firefox", *PACKAGES), find_free_ports(2)
     (folder / "profile").mkdir(exist_ok=True)
     command = [programs / "geckodriver", "--host=127.0.0.1", f"--port={port}", f"--websocket-port={other}"]
     settings = {"HOME": str(folder), "PATH": os.environ["PATH"], "MOZ_CRASHREPORTER_DISABLE": "1"}
@@ -100,7 +106,7 @@ def firefox(folder):
             return driver.get("/status").is_success
 
     with (
-        proxy({}) as nowhere,
+        run_proxy({}) as nowhere,
         httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=120) as driver,
         subprocess.Popen(command, env=settings) as process,
     ):
@@ -108,7 +114,7 @@ def firefox(folder):
         for scheme in ("network.proxy.http", "network.proxy.ssl"):
             options["prefs"] |= {scheme: "127.0.0.1", f"{scheme}_port": urlsplit(nowhere.url).port}
         try:
-            eventually(is_ready)
+            wait_until_truthy(is_ready)
             answer = driver.post(
                 "/session", json={"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}
             )
@@ -124,20 +130,22 @@ def firefox(folder):
 
 @pytest.fixture
 def place():
-    conda_environment("firefox", *PACKAGES)
-    with short_folder() as folder:
+    install_conda_environment("firefox", *PACKAGES)
+    with create_short_temp_dir() as folder:
         yield folder
 
 
 async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
-    async with pair(place) as houses:
-        asked = await ask_for_pooled(houses[NORTH])
+    async with run_members_with_web_ui(place) as houses:
+        asked = await submit_deferred_step(houses[NORTH])
         with firefox(tmp_path) as browser:
             await browser.enter(houses[SOUTH])
             await browser.press("button", "Create key")
             await browser.press("a, button", "Download")
-            public = eventually(lambda: "".join(file.read_text() for file in tmp_path.glob("*.pub.json")))
-        await issue(houses[SOUTH], place, json.loads(public))
+            public = wait_until_truthy(
+                lambda: "".join(file.read_text() for file in tmp_path.glob("*.pub.json"))
+            )
+        await issue_browser_credential(houses[SOUTH], place, json.loads(public))
         with firefox(tmp_path) as browser:
             await browser.enter(houses[SOUTH])
             await browser.press("nav a", "Waiting")
@@ -146,23 +154,23 @@ async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
             await browser.press("#sign")
             await browser.element("#outcome", "Your approval was submitted")
             assert (
-                await houses[NORTH].ask(lambda client: client.get_step(asked.intent, 30.0))
+                await houses[NORTH].call_api(lambda client: client.get_step(asked.intent, 30.0))
             ).outcome == "execute"
 
 
 async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path):
     release = Release("health", (SOUTH,), (OFFICER,), each_version=True)
-    policy = policy_body(PERMITS, assets=(AssetRule("*/visits", "health"),), releases=(release,))
-    homes = found(place, (NORTH, SOUTH), policy=policy)
-    with_page(homes[NORTH], results_data=(str(place / "own"),))
+    policy = build_policy_body(PERMITS, assets=(AssetRule("*/visits", "health"),), releases=(release,))
+    homes = create_coalition(place, (NORTH, SOUTH), policy=policy)
+    enable_web_ui(homes[NORTH], results_data=(str(place / "own"),))
     store = comity.Files(place / "own", exchange={SOUTH: str(place / "shared")}, publish=["visits"])
     rows = pd.DataFrame({"patient": [2**62 + 1], "note": ["<b>naïve</b>"]})
     with firefox(tmp_path) as browser:
-        async with inhabited(homes) as houses:
-            await equip(north := houses[NORTH])
-            await approver(north, place / "dpo.pem", OFFICER)
+        async with run_connected_nodes(homes) as houses:
+            await publish_automation_credential(north := houses[NORTH])
+            await create_approver(north, place / "dpo.pem", OFFICER)
             step = await trio.to_thread.run_sync(
-                lambda: make("visits", rows, purpose="care", store=store, home=north.home.path)
+                lambda: run_source_step("visits", rows, purpose="care", store=store, home=north.home.path)
             )
             copy = ReleaseRequest(version := step.versions[0].record, SOUTH)
             address = await browser.enter(north)
@@ -172,8 +180,8 @@ async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path
             await browser.call("url", url=f"{address}#/result/{version}")
             await browser.press("#look")
             await browser.element("#table-rows tr", f"{2**62 + 1}<b>naïve</b>")
-            assert not (await north.ask(lambda client: client.check_release(copy))).allowed
+            assert not (await north.call_api(lambda client: client.check_release(copy))).allowed
             await browser.press("button", "Approve")
             await browser.press("#sign")
             await browser.element(".labelled", "which has been approved")
-            assert (await north.ask(lambda client: client.check_release(copy))).allowed
+            assert (await north.call_api(lambda client: client.check_release(copy))).allowed

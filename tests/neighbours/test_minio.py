@@ -17,18 +17,25 @@ from comity.dagster_bridge import govern
 from comity.steps.storage.disk.sealed_files import MAGIC
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.interfaces import FileError
-from neighbours import ROOT, conda_environment
-from ports import free_ports
-from proxies import proxy
-from s3_server import SECRET, all_contents, client, set_versioning
-from scripted import copy, make
-from sealed_study import CLEAR, MARKER, RELEASED, SEALED, sealed_study, table
-from studies import NORTH, eventually, on, studies
+from ports import find_free_ports
+from proxies import run_proxy
+from s3_server import SECRET, create_s3_client, read_all_object_versions, set_versioning
+from script_clinic import run_copy_step, run_source_step
+from sealed_study import (
+    MARKER,
+    RELEASED,
+    SEALED_POLICY,
+    UNSEALED_POLICY,
+    build_marked_table,
+    create_sealed_study,
+)
+from study_coalitions import NORTH, build_asset_rule, run_study_harness, wait_until_truthy
+from third_party_environments import ROOT, install_conda_environment
 from warehouse_clinic import CODE
 
 pytestmark = pytest.mark.xdist_group("minio")
 MINIO = "minio-server=2025.01.20"
-RULE = on(
+RULE = build_asset_rule(
     "released",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
 )
@@ -46,7 +53,7 @@ with comity.step(outputs=["released"], home=home, store=store, code_root=code) a
 @contextmanager
 def minio(folder, port):
     """A server without a console, update checks or reports. Yields the options of `fsspec` for it."""
-    program, url = conda_environment("minio", MINIO) / "minio", f"http://127.0.0.1:{port}"
+    program, url = install_conda_environment("minio", MINIO) / "minio", f"http://127.0.0.1:{port}"
     settings = dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
     settings |= {"MINIO_ROOT_USER": "nobody", "MINIO_ROOT_PASSWORD": SECRET, "HOME": str(folder)}
     command = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", folder / "objects"]
@@ -56,11 +63,11 @@ def minio(folder, port):
             return httpx.get(f"{url}/minio/health/cluster", trust_env=False).is_success
 
     with (
-        proxy({}) as nowhere,
+        run_proxy({}) as nowhere,
         subprocess.Popen(command, env=settings | {"HTTPS_PROXY": nowhere.url}) as server,
     ):
         try:
-            eventually(is_ready)
+            wait_until_truthy(is_ready)
             yield {"endpoint_url": url, "key": "nobody", "secret": SECRET}
         finally:
             server.kill()
@@ -74,43 +81,47 @@ def only_given_keys(monkeypatch):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with minio(tmp_path_factory.mktemp("minio"), *free_ports(1)) as options:
+    with minio(tmp_path_factory.mktemp("minio"), *find_free_ports(1)) as options:
         yield options
 
 
 @pytest.fixture
 def study(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        made = sealed_study(here, CLEAR, RULE)
+    with run_study_harness() as here:
+        made = create_sealed_study(here, UNSEALED_POLICY, RULE)
         withdraw(made)
         yield made
 
 
 def new_bucket(server, name, **settings):
     """The options of a store that shares a new bucket."""
-    client(server).call_s3("create_bucket", Bucket=name, **settings)
+    create_s3_client(server).call_s3("create_bucket", Bucket=name, **settings)
     return {"exchange": f"s3://{name}/exchange", "exchange_options": server, "format": "csv"}
 
 
 def withdraw(study, *names):
     people = pd.DataFrame({"name": pd.Series(names, dtype="string")})
-    make(comity.Asset("people", subject="name"), people, **study.of(study.north))
+    run_source_step(comity.Asset("people", subject="name"), people, **study.build_step_options(study.north))
 
 
 def sweep(study, shared):
     """Returns the problems, and the number of copies whose deletion is signed."""
-    _, problems = study.of(study.north, **shared)["store"].copy_approved(study.north.bridge)
+    _, problems = study.build_step_options(study.north, **shared)["store"].copy_approved(study.north.bridge)
     old = study.north.comity("uses", "released", "--made", "--coalition", "study")["out_of_date"]
     return problems, next(entry["copies_deleted"] for entry in old if entry["asset"] == RELEASED)
 
 
 def rows_at_the_partner(study, shared):
-    return copy(RELEASED, "pooled", **study.of(study.institute, **shared)).versions[0].rows
+    return (
+        run_copy_step(RELEASED, "pooled", **study.build_step_options(study.institute, **shared))
+        .versions[0]
+        .rows
+    )
 
 
 def has_the_person(server, name):
-    return any(MARKER.encode() in data for data in all_contents(server, name))
+    return any(MARKER.encode() in data for data in read_all_object_versions(server, name))
 
 
 def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch, tmp_path_factory):
@@ -127,12 +138,12 @@ def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch,
         govern(dg.Definitions([made := asset(names["partners"])]), code_root=CODE, purpose="study")
         return dg.materialize([made, *names["partners"]], resources={"io_manager": names["io_manager"]})
 
-    run(study.north, lambda _: dg.asset(name="partner_export")(lambda: table(5)))
+    run(study.north, lambda _: dg.asset(name="partner_export")(lambda: build_marked_table(5)))
     run(
         study.institute,
         lambda specs: dg.asset(name="pooled", ins={"rows": dg.AssetIn(specs[0].key)})(lambda rows: rows),
     )
-    assert pd.read_parquet("own/pooled.parquet").equals(table(5))
+    assert pd.read_parquet("own/pooled.parquet").equals(build_marked_table(5))
 
 
 @pytest.mark.parametrize(
@@ -145,17 +156,21 @@ def test_a_withdrawal_leaves_no_object_version(server, study, statuses):
         set_versioning(server, name, status)
         study.release(number, **shared)
     study.release(7, **shared)
-    make(comity.Asset("released", partition="a b+ä/%"), table(), **study.of(study.north, **shared))
+    run_source_step(
+        comity.Asset("released", partition="a b+ä/%"),
+        build_marked_table(),
+        **study.build_step_options(study.north, **shared),
+    )
     assert has_the_person(server, name)
     withdraw(study, MARKER)
     assert sweep(study, shared) == ([], 3 + len(statuses))
-    assert all_contents(server, name) == []
+    assert read_all_object_versions(server, name) == []
     study.release(**shared)
     assert rows_at_the_partner(study, shared) == 2
 
 
 def test_no_deletion_is_signed_until_an_object_lock_is_lifted(server, study):
-    shared, files = new_bucket(server, "locked", ObjectLockEnabledForBucket=True), client(server)
+    shared, files = new_bucket(server, "locked", ObjectLockEnabledForBucket=True), create_s3_client(server)
     study.release(**shared)
     versions = files.call_s3("list_object_versions", Bucket="locked")["Versions"]
 
@@ -171,7 +186,7 @@ def test_no_deletion_is_signed_until_an_object_lock_is_lifted(server, study):
     with pytest.raises(comity.StepError):
         rows_at_the_partner(study, shared)
     hold("OFF")
-    assert (sweep(study, shared), all_contents(server, "locked")) == (([], 1), [])
+    assert (sweep(study, shared), read_all_object_versions(server, "locked")) == (([], 1), [])
 
 
 def test_the_rights_that_the_manual_names_are_enough(server, study):
@@ -185,7 +200,7 @@ def test_the_rights_that_the_manual_names_are_enough(server, study):
         places = ["arn:aws:s3:::rights", f"arn:aws:s3:::rights/exchange/{NORTH}/*"]
         statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": places}
         policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
-        client(server).call_s3("put_bucket_policy", Bucket="rights", Policy=policy)
+        create_s3_client(server).call_s3("put_bucket_policy", Bucket="rights", Policy=policy)
 
     allow()
     study.release(**shared)
@@ -193,7 +208,7 @@ def test_the_rights_that_the_manual_names_are_enough(server, study):
     (problem,), signed = sweep(study, shared)
     assert ("Access Denied" in problem, signed) == (True, 0)
     allow(*re.findall(r"`(s3:\w+)`", (ROOT / "docs/share-data.md").read_text()))
-    assert (sweep(study, shared), all_contents(server, "rights")) == (([], 1), [])
+    assert (sweep(study, shared), read_all_object_versions(server, "rights")) == (([], 1), [])
 
 
 def test_sealing_leaves_no_object_version_in_clear(server, study, monkeypatch):
@@ -207,14 +222,14 @@ def test_sealing_leaves_no_object_version_in_clear(server, study, monkeypatch):
         monkeypatch.setenv(f"AWS_{name}", server[option])
     for number in range(3):
         study.release(number, **shared)
-    study.here.change("study", [study.north, study.institute], SEALED, RULE)
+    study.here.change_policy("study", [study.north, study.institute], SEALED_POLICY, RULE)
     assert study.north.comity("key", "seal", shared["exchange"])["changed"]
     study.release(**shared)
     assert not has_the_person(server, "sealed")
-    assert sum(data.startswith(MAGIC) for data in all_contents(server, "sealed")) == 2
+    assert sum(data.startswith(MAGIC) for data in read_all_object_versions(server, "sealed")) == 2
     assert rows_at_the_partner(study, shared) == 3
     withdraw(study, MARKER)
-    assert (sweep(study, shared), all_contents(server, "sealed")) == (([], 4), [])
+    assert (sweep(study, shared), read_all_object_versions(server, "sealed")) == (([], 4), [])
 
 
 def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(server, study):
@@ -228,12 +243,16 @@ def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(
     with pytest.raises(comity.ReadRefused, match="the step expected generation 2"):
         rows_at_the_partner(study, shared)
     # The writer's next read makes the copy.
-    copy("released", "summary", **study.of(study.north, **shared))
+    run_copy_step("released", "summary", **study.build_step_options(study.north, **shared))
     assert rows_at_the_partner(study, shared) == 20_000
-    assert client(server).list_multipart_uploads("killed")
+    assert create_s3_client(server).list_multipart_uploads("killed")
     withdraw(study, MARKER)
     assert sweep(study, shared) == ([], 2)
-    assert client(server).list_multipart_uploads("killed") == all_contents(server, "killed") == []
+    assert (
+        create_s3_client(server).list_multipart_uploads("killed")
+        == read_all_object_versions(server, "killed")
+        == []
+    )
 
 
 def test_an_outage_is_retryable_unlike_wrong_keys_and_a_missing_bucket(tmp_path):
@@ -242,7 +261,7 @@ def test_an_outage_is_retryable_unlike_wrong_keys_and_a_missing_bucket(tmp_path)
             list(BucketExchange(address, options).iter_copy_names())
         return getattr(raised.value, "retryable", False)
 
-    with minio(tmp_path, *free_ports(1)) as options:
+    with minio(tmp_path, *find_free_ports(1)) as options:
         address = new_bucket(options, "outage")["exchange"]
         assert not is_retryable(address, options | {"secret": "mistyped"})
         assert not is_retryable("s3://missing/exchange", options)

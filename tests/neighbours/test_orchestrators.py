@@ -9,11 +9,11 @@ import pandas as pd
 import pytest
 
 from comity.node.dev.processes import build_child_env, start_process, stop_processes
-from neighbours import python_environment
-from ports import free_ports
-from scripted import blocks, make, running_clinic
-from studies import officer
-from waiting import Wait
+from ports import find_free_ports
+from script_clinic import list_code_blocks, run_script_clinic, run_source_step
+from study_coalitions import create_approver
+from third_party_environments import install_python_environment
+from waiting import PollTimer
 
 pytestmark = pytest.mark.xdist_group("orchestrators")
 
@@ -100,8 +100,8 @@ class Site:
 
     def __init__(self, name, folder, clinic):
         self.name, self.folder, self.children = name, folder, []
-        self.programs = python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
-        (self.port,) = free_ports(1)
+        self.programs = install_python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
+        (self.port,) = find_free_ports(1)
         self.variables = build_child_env(
             HOME=str(folder),
             COMITY_HOME=str(clinic.node.home),
@@ -120,7 +120,7 @@ class Site:
 
     def serve(self, *words):
         self.start(*words, "--host", "127.0.0.1", "--port", str(self.port))
-        wait = Wait(120)
+        wait = PollTimer(120)
         while True:
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
                 return
@@ -128,7 +128,7 @@ class Site:
             wait.pause()
 
     def tries(self, name, at_least=1):
-        file, wait = self.folder / f"{name}.tries", Wait(150)
+        file, wait = self.folder / f"{name}.tries", PollTimer(150)
         file.touch()
         while len(lines := file.read_text().splitlines()) < at_least:
             wait.pause(f"{name} has only the tries {lines}: see the logs in {self.folder}")
@@ -145,7 +145,7 @@ class Site:
 
 
 def start_airflow(site):
-    site.write_code(blocks("python")[-2], DAG)
+    site.write_code(list_code_blocks("python")[-2], DAG)
     site.variables |= {
         "AIRFLOW_HOME": str(site.folder),
         "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{site.port}",
@@ -164,7 +164,7 @@ def start_airflow(site):
 
 
 def start_prefect(site):
-    recipe = blocks("python")[-1]
+    recipe = list_code_blocks("python")[-1]
     asynchronous = task(recipe.replace("def export", "async def export"), "refused_async", "own/refused")
     site.write_code(recipe, asynchronous + FLOW)
     site.variables |= {
@@ -181,11 +181,11 @@ def start_prefect(site):
 @pytest.fixture(scope="module", params=PACKAGES)
 def site(request, tmp_path_factory):
     """A finished run. The officer has approved after two tries, and a database was locked for at least one."""
-    with running_clinic() as clinic, contextlib.ExitStack() as stack:
+    with run_script_clinic() as clinic, contextlib.ExitStack() as stack:
         site = Site(request.param, tmp_path_factory.mktemp(request.param), clinic)
         stack.callback(stop_processes, site.children)
-        make("patients", home=clinic.node.home, store=site.folder / "data")
-        approve = officer(clinic.node, clinic.coalition)
+        run_source_step("patients", home=clinic.node.home, store=site.folder / "data")
+        approve = create_approver(clinic.node, clinic.coalition)
         site.run("python", "-c", "import duckdb; duckdb.connect('w.duckdb').close()")
         with (site.folder / "w.duckdb").open("r+b") as database:
             fcntl.lockf(database, fcntl.LOCK_EX)

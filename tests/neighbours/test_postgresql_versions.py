@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from neighbours import ROOT, conda_environment
+from third_party_environments import ROOT, install_conda_environment
 
 VERSIONS = re.findall(
     r"oldest tested PostgreSQL version is (\d+), and the newest is (\d+)",
@@ -17,13 +17,13 @@ TESTS = (
     "tests/steps/engines",
     "tests/steps/dbt",
     "tests/dagster_bridge/gate/test_checked_tables.py",
-    "tests/dagster_bridge/gate/test_dbt_values.py",
+    "tests/dagster_bridge/gate/test_dbt_masking.py",
 )
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_the_contract_of_engines_and_dbt(version, tmp_path):
-    control = conda_environment(f"postgresql-{version}", f"postgresql={version}") / "pg_ctl"
+    control = install_conda_environment(f"postgresql-{version}", f"postgresql={version}") / "pg_ctl"
     assert f") {version}." in subprocess.check_output([control, "--version"], text=True)
     options = ("-q", "--tb=short", "-p", "no:anyio", "-p", "no:schemathesis", f"--basetemp={tmp_path}")
     command = [sys.executable, "-P", "-m", "pytest", *options, "-k", "postgres", *TESTS]

@@ -4,10 +4,10 @@ import os
 import re
 import subprocess
 
-from neighbours import ROOT, python_environment
-from proxies import proxy
-from warehouse_clinic import running_clinic
-from warehouses import warehouse_of
+from proxies import run_proxy
+from third_party_environments import ROOT, install_python_environment
+from warehouse_clinic import run_warehouse_clinic
+from warehouses import create_warehouse
 
 PACKAGES = ("dagster-sling==0.29.27", "sling==1.4.11", "sling-linux-amd64==1.4.11", "psycopg2-binary")
 """The last release whose program is in the package index. Without `SLING_BINARY`, an import downloads it."""
@@ -37,11 +37,11 @@ dg.materialize([visits], resources=resources)
 
 
 def test_a_load_is_recorded_unless_it_has_a_withheld_column(tmp_path):
-    programs = python_environment("sling", "-e", ".[dagster,postgresql]", *PACKAGES)
+    programs = install_python_environment("sling", "-e", ".[dagster,postgresql]", *PACKAGES)
     (sling,) = programs.parent.glob("lib/*/site-packages/sling_linux_amd64/bin/sling-linux*")
     (line,) = re.findall(r"defs = govern\(defs, data=.*", (ROOT / "docs/warehouses.md").read_text())
     (tmp_path / "load.py").write_text(PROJECT.replace("GOVERN", line.replace("dlt_registry_", "listed/")))
-    warehouse = warehouse_of("postgresql")
+    warehouse = create_warehouse("postgresql")
     with warehouse.connection() as connection:
         host = connection.info.host
 
@@ -60,15 +60,15 @@ def test_a_load_is_recorded_unless_it_has_a_withheld_column(tmp_path):
             command, cwd=tmp_path, env=settings, capture_output=True, text=True, check=False
         )
 
-    with running_clinic() as node, proxy({}) as nowhere:
+    with run_warehouse_clinic() as node, run_proxy({}) as nowhere:
         for mode, rows in (("full-refresh", 2), ("snapshot", 4)):
             loaded = load("id,ward\n1,A\n2,B\n", mode)
             assert loaded.returncode == 0, loaded.stderr
-            version = node.version("listed/visits")
+            version = node.get_latest_version("listed/visits")
             assert (version["columns"][:2], version["rows"], version["bound"]) == (["id", "ward"], rows, True)
             assert "permit=checked" in version["media_type"]
         refused = load("id,email\n1,ada@mail.example\n", "full-refresh")
         assert (refused.returncode, "Affected columns: 'email'" in refused.stderr) == (1, True), (
             refused.stderr
         )
-        assert node.version("listed/visits")["actuation"] == version["actuation"]
+        assert node.get_latest_version("listed/visits")["actuation"] == version["actuation"]

@@ -6,11 +6,11 @@ import tomllib
 import pytest
 
 from comity.node.dev.processes import build_child_env, start_process, stop_processes
-from login_providers import small_provider
-from neighbours import ROOT, python_environment
-from ports import free_ports
-from proxies import certificate_for
-from waiting import Wait
+from login_providers import run_fake_provider
+from ports import find_free_ports
+from proxies import write_self_signed_certificate
+from third_party_environments import ROOT, install_python_environment
+from waiting import PollTimer
 
 pytestmark = pytest.mark.xdist_group("versions")
 
@@ -43,7 +43,7 @@ def programs(request):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     ranges = [*project["dependencies"], *extras["node"], *extras["dagster"]]
-    return python_environment(
+    return install_python_environment(
         request.param, *choice, *ranges, "-e", ".[node,dagster]", python=python(version)
     )
 
@@ -57,10 +57,12 @@ def test_the_demo_observes_every_claim(programs, tmp_path):
 @pytest.fixture(scope="module")
 def inspecting_proxy(tmp_path_factory):
     """The address and the root of mitmproxy. It sends every request to a login provider on the loopback."""
-    folder, (port,) = tmp_path_factory.mktemp("proxy"), free_ports(1)
-    program = python_environment("mitmproxy", "mitmproxy==12.3.1", python=python("3.13")) / "mitmdump"
-    root = certificate_for(folder, "proxy.example", critical=False).rename(folder / "mitmproxy-ca.pem")
-    with small_provider() as provider:
+    folder, (port,) = tmp_path_factory.mktemp("proxy"), find_free_ports(1)
+    program = install_python_environment("mitmproxy", "mitmproxy==12.3.1", python=python("3.13")) / "mitmdump"
+    root = write_self_signed_certificate(folder, "proxy.example", critical=False).rename(
+        folder / "mitmproxy-ca.pem"
+    )
+    with run_fake_provider() as provider:
         options = [
             f"confdir={folder}",
             "connection_strategy=lazy",
@@ -70,7 +72,7 @@ def inspecting_proxy(tmp_path_factory):
         options += ["listen_host=127.0.0.1", f"map_remote=|^https?://[^/]+|{provider.issuer}"]
         provider.issuer = f"https://{HOST}"
         command = [program, *(f"--set={option}" for option in options)]
-        log, wait = folder / "log", Wait(60)
+        log, wait = folder / "log", PollTimer(60)
         child = start_process("mitmdump", command, log, build_child_env(PYTHONUNBUFFERED="1"))
         try:
             while "listening" not in log.read_text():

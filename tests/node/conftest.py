@@ -8,22 +8,22 @@ from pathlib import Path
 import pytest
 import structlog
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.node.api import step_requests
-from houses import RunningHouse, short_folder
+from in_process_nodes import InProcessNode, create_short_temp_dir
 
 
 @pytest.fixture
 def place() -> Iterator[Path]:
     """A folder whose path is short enough for the sockets in it."""
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
 @pytest.fixture
-async def house(place: Path) -> AsyncIterator[RunningHouse]:
+async def house(place: Path) -> AsyncIterator[InProcessNode]:
     """The running node of a coalition of one, with a credential for automation."""
-    async with solo(place) as running:
+    async with run_solo_node(place) as running:
         yield running
 
 

@@ -16,7 +16,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from api_calls import equip, make, step, submit
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
 from comity.gossip.transport import RequestHandler
 from comity.node import periodic_tasks
 from comity.node.api.http_server import open_socket
@@ -35,41 +35,41 @@ from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import SystemdNotifier
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
-from command_line import comity
-from houses import (
+from command_line import run_comity
+from in_process_nodes import (
     DEADLINE_S,
+    InProcessNode,
     LocalTransport,
-    RunningHouse,
-    Street,
-    card_of,
-    draft,
-    found,
-    hand_of,
-    inhabited,
-    make_member,
-    sign,
-    street,
+    NodeGroup,
+    create_coalition,
+    create_member,
+    create_signing_context,
+    draft_test_coalition,
+    open_node_group,
+    read_node_card,
+    run_connected_nodes,
+    sign_coalition_file,
 )
 from manual_clock import ManualClock
+from memory_coalition import NORTH, SOUTH, MemoryCoalition
 from memory_store import MemoryStore
-from nodes import Inline, still
-from waiting import Wait
-from world import NORTH, SOUTH, World
+from virtual_time_nodes import InlineRunner, create_standalone_core
+from waiting import PollTimer
 
 SOLO = (NORTH,)
 
 
 @pytest.fixture
 def home(place: Path) -> NodeDirectory:
-    return found(place, SOLO)[NORTH]
+    return create_coalition(place, SOLO)[NORTH]
 
 
 async def begin(home: NodeDirectory, **options: Any) -> None:
     """Start a node and stop it again; what it raises is unwrapped."""
     try:
-        async with street() as here:
+        async with open_node_group() as here:
             house = await here.start(home, **options)
-            await house.end()
+            await house.shut_down()
     except BaseExceptionGroup as group:
         error: BaseException = group
         while isinstance(error, BaseExceptionGroup):
@@ -78,14 +78,14 @@ async def begin(home: NodeDirectory, **options: Any) -> None:
 
 
 async def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     with pytest.raises(ConfigError, match="comity coalition join"):
         read_node_directory(home)
 
 
 async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None:
-    homes = [make_member(place, member) for member in (NORTH, SOUTH)]
-    write_coalition_file(homes[0].coalition, sign(draft(homes), homes[0]))
+    homes = [create_member(place, member) for member in (NORTH, SOUTH)]
+    write_coalition_file(homes[0].coalition, sign_coalition_file(draft_test_coalition(homes), homes[0]))
     with pytest.raises(ConfigError, match="has not been created yet"):
         await begin(homes[0])
 
@@ -118,15 +118,15 @@ async def test_a_wrong_clock_is_said(home: NodeDirectory, wrong: int) -> None:
 async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Within the hour that a certificate holds from, but before the epoch that all have signed."""
     drafted = int(time.time()) - 120
-    monkeypatch.setattr("houses.DRAFTED", drafted)
-    home = found(place, SOLO)[NORTH]
+    monkeypatch.setattr("in_process_nodes.DRAFTED", drafted)
+    home = create_coalition(place, SOLO)[NORTH]
     with pytest.raises(ConfigError, match="earlier than the coalition's creation time"):
         await begin(home, clock=ManualClock(drafted - 60))
 
 
 @pytest.mark.slow
 async def test_one_process_holds_a_store(home: NodeDirectory) -> None:
-    async with street() as here:
+    async with open_node_group() as here:
         await here.start(home)
         with pytest.raises(StoreError, match="in use by process"), capture_logs() as logged:
             await begin(home)
@@ -147,9 +147,9 @@ async def test_a_socket_that_was_left_behind_is_replaced(home: NodeDirectory) ->
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(home.socket))
     left.close()
-    async with street() as here:
+    async with open_node_group() as here:
         house = await here.start(home)
-        assert (await house.until(lambda status: True))["member"] == NORTH
+        assert (await house.wait_for_status(lambda status: True))["member"] == NORTH
 
 
 async def test_a_file_in_the_place_of_the_socket_is_not_removed(home: NodeDirectory) -> None:
@@ -183,7 +183,7 @@ async def test_a_node_whose_disk_fails_stops(home: NodeDirectory) -> None:
     store = FailingStore()
 
     async def fail() -> None:
-        async with street() as here:
+        async with open_node_group() as here:
             house = await here.start(home, make_store=lambda path: store)
             store.failing = True
             await provoke(house)
@@ -198,9 +198,9 @@ async def test_a_side_file_that_cannot_be_written_ends_no_node(home: NodeDirecto
     home.governed.mkdir()
     home.proposals.write_text("a file in the place of the folder")
     with capture_logs() as lines:
-        async with street() as here:
+        async with open_node_group() as here:
             house = await here.start(home)
-            await house.until(lambda status: status["votes"])
+            await house.wait_for_status(lambda status: status["votes"])
     told = {line["event"] for line in lines}
     assert {"governed_not_written", "coalition_not_written"} <= told
 
@@ -217,8 +217,8 @@ async def test_a_defect_in_a_refresh_ends_no_node(
 
     monkeypatch.setattr(PeriodicTasks, "refresh", refresh)
     house = SimpleNamespace(home=NodeDirectory(place), config=SimpleNamespace(withheld_days=1))
-    core = still(World(), NORTH)
-    surroundings = PeriodicTasks(house, core, CoalitionService(core, Inline()), None)
+    core = create_standalone_core(MemoryCoalition(), NORTH)
+    surroundings = PeriodicTasks(house, core, CoalitionService(core, InlineRunner()), None)
     with trio.move_on_after(periodic_tasks.REFRESH_INTERVAL_S + 1):
         await surroundings.run_refresh_loop()
     assert len(refreshed) == 2
@@ -229,24 +229,24 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
 ) -> None:
     """No node can tell another its new address, so a person carries the file."""
     monkeypatch.setattr(periodic_tasks, "POLL_INTERVAL_S", 0.02)
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     moved = ("/dns4/south.example/tcp/4002",)
-    async with street() as here:
+    async with open_node_group() as here:
         await here.start(homes[SOUTH])
-        write_card(homes[SOUTH].card, replace(card_of(homes[SOUTH]), addresses=moved))
-        wait = Wait(DEADLINE_S)
+        write_card(homes[SOUTH].card, replace(read_node_card(homes[SOUTH]), addresses=moved))
+        wait = PollTimer(DEADLINE_S)
         while addresses_in(homes[SOUTH], SOUTH) != moved:
-            await wait.let_run()
-    async with street() as here:
+            await wait.pause_async()
+    async with open_node_group() as here:
         north = await here.start(homes[NORTH])
         words = ("coalition", "join", homes[SOUTH].coalition, "--home", homes[NORTH].path)
-        joined = await trio.to_thread.run_sync(lambda: comity(*words))
+        joined = await trio.to_thread.run_sync(lambda: run_comity(*words))
         assert "Nothing changed" not in joined.output
         assert "The running node is now on epoch 0." in joined.output
-        again = await trio.to_thread.run_sync(lambda: comity(*words))
+        again = await trio.to_thread.run_sync(lambda: run_comity(*words))
         assert "Nothing changed" in again.output
         with trio.fail_after(DEADLINE_S):
-            while moved[0] not in str(await north.ask(lambda client: client.get_coalition(), "reader")):
+            while moved[0] not in str(await north.call_api(lambda client: client.get_coalition(), "reader")):
                 pass
 
 
@@ -266,7 +266,7 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
             raise StoreError("the disk is full")
 
     async def fail() -> None:
-        async with street() as here:
+        async with open_node_group() as here:
             await here.start(home, make_store=lambda _: Full())
             await trio.sleep_forever()
 
@@ -277,23 +277,25 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
     assert [line["detail"] for line in lines if line["event"] == "store_failed"] == ["the disk is full"]
 
 
-async def provoke(house: RunningHouse) -> None:
+async def provoke(house: InProcessNode) -> None:
     """Hand in a record that has to be stored; the answer does not matter."""
-    author = hand_of(house.home).load_organization_identity(None, bytes.fromhex(house.ready.coalition))
+    author = create_signing_context(house.home).load_organization_identity(
+        None, bytes.fromhex(house.ready.coalition)
+    )
     record = sign_owner_policy(author, ["*=live"], None)
 
     def submit() -> None:
         with contextlib.suppress(ComityError):
-            house.client("operator").submit_record(record.to_bytes())
+            house.create_client("operator").submit_record(record.to_bytes())
 
     await trio.to_thread.run_sync(submit, abandon_on_cancel=True)
 
 
 @pytest.mark.slow
 async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
-    one = found(place / "one", SOLO)[NORTH]
+    one = create_coalition(place / "one", SOLO)[NORTH]
     await begin(one)
-    two = found(place / "two", SOLO)[NORTH]
+    two = create_coalition(place / "two", SOLO)[NORTH]
     # The same home with another coalition file: its epoch 0 is another one. Stores keep coalitions apart.
     kept = read_coalition_file(one.coalition)
     other = read_coalition_file(two.coalition)
@@ -321,20 +323,24 @@ async def test_the_store_is_given_back_however_a_node_ends(home: NodeDirectory) 
 async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     place: Path, *, made_anew: bool
 ) -> None:
-    homes = found(place, (NORTH,))
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"first")
-        (made,) = (await houses[NORTH].ask(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
+    homes = create_coalition(place, (NORTH,))
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await materialize_output(
+            houses[NORTH], await submit_step(houses[NORTH], build_step_request("plain/a")), b"first"
+        )
+        (made,) = (await houses[NORTH].call_api(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
         assert made["generation"] == 1
     homes[NORTH].store.unlink()
     if made_anew:
         # By a process that ended before it had written anything.
         Store(homes[NORTH].store).close()
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"second")
-        (made,) = (await houses[NORTH].ask(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await materialize_output(
+            houses[NORTH], await submit_step(houses[NORTH], build_step_request("plain/a")), b"second"
+        )
+        (made,) = (await houses[NORTH].call_api(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
         assert made["generation"] > 1
 
 
@@ -350,8 +356,8 @@ async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
     missed: list[int] = []
     before = signal.signal(signal.SIGTERM, lambda number, _: missed.append(number))
     try:
-        async with street() as here:
-            house = await here.start(found(place, SOLO)[NORTH], stop=None, readiness=EndedAtOnce())
+        async with open_node_group() as here:
+            house = await here.start(create_coalition(place, SOLO)[NORTH], stop=None, readiness=EndedAtOnce())
             with trio.move_on_after(DEADLINE_S):
                 await house.ended.wait()
             here.nursery.cancel_scope.cancel()
@@ -364,40 +370,43 @@ async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
 @pytest.mark.slow
 async def test_a_node_goes_on_where_it_was(place: Path) -> None:
     """A restart keeps what was decided: intents, and the epoch that was adopted while it ran."""
-    homes = found(place)
-    async with street() as here:
+    homes = create_coalition(place)
+    async with open_node_group() as here:
         await restart_and_compare(here, homes)
 
 
-async def restart_and_compare(here: Street, homes: dict[str, NodeDirectory]) -> None:
+async def restart_and_compare(here: NodeGroup, homes: dict[str, NodeDirectory]) -> None:
     houses = {member: await here.start(home) for member, home in homes.items()}
     north = houses[NORTH]
     for house in houses.values():
-        await house.meets(4)
-    await equip(north, classes=("agent",))
-    form = step("pooled", outputs=[OutputSpec("pooled")], wait_s=DEADLINE_S)
-    deferred = await north.ask(lambda client: client.submit_step(replace(form, wait_s=0.5)))
-    intent, wait = deferred.intent, Wait(DEADLINE_S)
+        await house.wait_for_members(4)
+    await publish_automation_credential(north, classes=("agent",))
+    form = build_step_request("pooled", outputs=[OutputSpec("pooled")], wait_s=DEADLINE_S)
+    deferred = await north.call_api(lambda client: client.submit_step(replace(form, wait_s=0.5)))
+    intent, wait = deferred.intent, PollTimer(DEADLINE_S)
     while deferred.outcome == "held":
-        await wait.let_run(deferred)
-        deferred = await north.ask(lambda client: client.get_step(intent))
-    permitted = await north.ask(
+        await wait.pause_async(deferred)
+        deferred = await north.call_api(lambda client: client.get_step(intent))
+    permitted = await north.call_api(
         lambda client: client.submit_step(replace(form, step="a", outputs=[OutputSpec("plain/a")]))
     )
     assert (deferred.outcome, permitted.outcome) == ("defer", "execute")
-    await north.end()
+    await north.shut_down()
     again = await here.start(homes[NORTH])
-    await again.until(lambda status: status["reachable"] == 4)
-    answer = await again.ask(lambda client: client.get_step(permitted.intent))
+    await again.wait_for_status(lambda status: status["reachable"] == 4)
+    answer = await again.call_api(lambda client: client.get_step(permitted.intent))
     assert (answer.outcome, answer.permit) == ("execute", permitted.permit)
-    assert (await again.ask(lambda client: client.get_step(deferred.intent))).outcome in ("defer", "held")
-    waiting = await again.ask(lambda client: client.list_waiting_intents(), "reader")
+    assert (await again.call_api(lambda client: client.get_step(deferred.intent))).outcome in (
+        "defer",
+        "held",
+    )
+    waiting = await again.call_api(lambda client: client.list_waiting_intents(), "reader")
     assert [row["intent"] for row in waiting] == [deferred.intent]
 
 
 @pytest.mark.parametrize("members", [SOLO, (NORTH, SOUTH)])
 def test_a_node_that_begins_votes_after_it_has_caught_up(place: Path, members: tuple[str, ...]) -> None:
-    house = read_node_directory(found(place, members)[NORTH])
+    house = read_node_directory(create_coalition(place, members)[NORTH])
     clock = ManualClock(int(time.time()))
     core = build_core(house, MemoryStore(), clock)
     clock.advance(3_600)

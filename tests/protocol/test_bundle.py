@@ -19,9 +19,9 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode
 from comity.protocol.serialization.envelope import SignedRecord
-from specimens import NORTH, SOUTH, certificate, digest, specimens
+from sample_records import NORTH, SOUTH, build_node_certificate, build_sample_records, derive_sample_digest
 
-RECORDS = specimens()
+RECORDS = build_sample_records()
 GENESIS = RECORDS["epoch"]
 OTHERS = tuple(sorted((r for kind, r in RECORDS.items() if kind != "epoch"), key=lambda r: r.id))
 
@@ -41,7 +41,11 @@ def verified() -> dict[bytes, AnyRecord]:
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
     directory.add_member_keys(epoch.members, tuple(member.keys[0] for member in epoch.members))
-    for record in (certificate(NORTH, GENESIS.id), certificate(SOUTH, GENESIS.id), RECORDS["credential"]):
+    for record in (
+        build_node_certificate(NORTH, GENESIS.id),
+        build_node_certificate(SOUTH, GENESIS.id),
+        RECORDS["credential"],
+    ):
         directory.add_certified_key(verify_record(record, directory))
     return {record.id: verify_record(record, directory) for record in OTHERS}
 
@@ -59,10 +63,10 @@ def test_a_bundle_is_read_as_it_was_written() -> None:
         ({"records": OTHERS[::-1]}, "records must be sorted"),
         ({"records": (OTHERS[0], OTHERS[0])}, "records must be sorted"),
         (
-            {"targets": tuple(sorted((digest("a"), digest("b")), reverse=True))},
+            {"targets": tuple(sorted((derive_sample_digest("a"), derive_sample_digest("b")), reverse=True))},
             "targets must be sorted",
         ),
-        ({"targets": (digest("a"), digest("a"))}, "targets must be sorted"),
+        ({"targets": (derive_sample_digest("a"), derive_sample_digest("a"))}, "targets must be sorted"),
         ({"epochs": (RECORDS["vote"],)}, "contains a record that is not an epoch"),
         ({"records": (GENESIS,)}, "list of records contains an epoch"),
         ({"targets": ()}, "not a BundleForm"),
@@ -135,14 +139,17 @@ def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
         *("credential", "launch_ticket", "observation", "node_certificate"),
     }
     # The other organization's vote and the input are not among the specimens.
-    assert digest("actuation of patients") in missing
+    assert derive_sample_digest("actuation of patients") in missing
     assert len(missing) == 2
     assert list(missing) == sorted(missing)
 
 
 def test_nothing_is_reached_without_a_target() -> None:
     assert collect_with_dependencies([], verified().get) == ({}, ())
-    assert collect_with_dependencies([digest("x")], verified().get) == ({}, (digest("x"),))
+    assert collect_with_dependencies([derive_sample_digest("x")], verified().get) == (
+        {},
+        (derive_sample_digest("x"),),
+    )
 
 
 def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:
@@ -152,7 +159,9 @@ def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:
     def body_digest(record: SignedRecord) -> bytes:
         return record.header.body.digest
 
-    assert collect_taxonomy_and_policy_digests({GENESIS.id: epoch}, [GENESIS.id, digest("unknown")]) == {
+    assert collect_taxonomy_and_policy_digests(
+        {GENESIS.id: epoch}, [GENESIS.id, derive_sample_digest("unknown")]
+    ) == {
         ("taxonomy", body_digest(RECORDS["taxonomy"])),
         ("policy", body_digest(RECORDS["policy"])),
     }

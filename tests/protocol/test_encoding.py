@@ -17,7 +17,7 @@ from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, INTENT_PARTITIONS_MAX, STRING_BYTES_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_value, encode, pack
 from comity.protocol.serialization.identifiers import Int
-from reference_encoding import misspell, misspellings, reference_encode
+from reference_encoding import encode_noncanonical_variant, encode_with_reference, list_noncanonical_variants
 from strategies import values
 
 MIB = 1_048_576
@@ -64,7 +64,7 @@ def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
     data, value = bytes.fromhex(case["hex"]), plain(case["value"])
     assert decode_value(data, MIB) == value
     assert type(decode_value(data, MIB)) is type(value)
-    assert encode(value) == data == reference_encode(value)
+    assert encode(value) == data == encode_with_reference(value)
 
 
 @pytest.mark.mostly_slow(8)
@@ -81,7 +81,7 @@ def test_what_is_written_is_read_back(value: Any) -> None:
     assert decode_value(data, MIB) == value
     assert pack(decode_value(data, MIB)) == data
     # A form that is read straight into its type is compared with the bytes that msgspec writes.
-    assert data == reference_encode(value) == msgspec.msgpack.Encoder(order="sorted").encode(value)
+    assert data == encode_with_reference(value) == msgspec.msgpack.Encoder(order="sorted").encode(value)
     with pytest.raises(DecodeError):
         decode_value(data[:-1], MIB)
 
@@ -89,10 +89,10 @@ def test_what_is_written_is_read_back(value: Any) -> None:
 @pytest.mark.slow
 @given(values, st.data())
 def test_a_longer_spelling_of_one_part_is_rejected(value: Any, data: st.DataObject) -> None:
-    places = misspellings(value)
+    places = list_noncanonical_variants(value)
     if not places:  # a boolean has one spelling
         return
-    wrong = misspell(value, *data.draw(st.sampled_from(places)))
+    wrong = encode_noncanonical_variant(value, *data.draw(st.sampled_from(places)))
     with pytest.raises(DecodeError):
         decode_value(wrong, MIB)
 
@@ -103,7 +103,7 @@ def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> 
     keys = list(value)
     dice.shuffle(keys)
     data = bytes([0x80 | len(keys)]) + b"".join(
-        reference_encode(k) + reference_encode(value[k]) for k in keys
+        encode_with_reference(k) + encode_with_reference(value[k]) for k in keys
     )
     if keys == sorted(value):
         assert decode_value(data, MIB) == value
@@ -172,7 +172,7 @@ def test_a_text_is_bounded_in_bytes() -> None:
     longest = "é" * (STRING_BYTES_MAX // 2)
     assert decode_value(encode(longest), MIB) == longest
     with pytest.raises(DecodeError):
-        decode_value(reference_encode(longest + "x"), MIB)
+        decode_value(encode_with_reference(longest + "x"), MIB)
 
 
 def test_the_whole_is_bounded() -> None:
@@ -206,7 +206,7 @@ def test_lengths_that_lie_allocate_little() -> None:
 
 
 def spelled(**fields: Any) -> bytes:
-    return reference_encode(fields)
+    return encode_with_reference(fields)
 
 
 def test_an_empty_optional_field_is_absent() -> None:
@@ -313,7 +313,7 @@ NOT_VALUES = {
 def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str) -> None:
     """Nil is no way to leave a field out, and what this reader passes over is looked at all the same."""
     parts = {"size": b"\x03", field: NOT_VALUES[name]}
-    data = bytes([0x80 | 2]) + b"".join(reference_encode(key) + parts[key] for key in sorted(parts))
+    data = bytes([0x80 | 2]) + b"".join(encode_with_reference(key) + parts[key] for key in sorted(parts))
     with pytest.raises(DecodeError):
         decode(data, Outer, MIB)
 

@@ -25,12 +25,19 @@ from comity.protocol.serialization.envelope import (
     encode_header,
 )
 from comity.protocol.serialization.kinds import KINDS
-from reference_encoding import reference_encode
-from specimens import NORTH, SOUTH, Pen, digest, key, specimens
+from reference_encoding import encode_with_reference
+from sample_records import (
+    NORTH,
+    SOUTH,
+    SampleSigner,
+    build_sample_records,
+    derive_sample_digest,
+    derive_sample_key,
+)
 
-RECORDS = specimens()
+RECORDS = build_sample_records()
 GENESIS = RECORDS["epoch"].id
-NODE = Pen(NORTH, f"{NORTH}/node/n1", digest("certificate"), GENESIS)
+NODE = SampleSigner(NORTH, f"{NORTH}/node/n1", derive_sample_digest("certificate"), GENESIS)
 SOME = (Signature(b"k" * 32, "ed25519", b"s" * 64),)
 
 every_kind = pytest.mark.parametrize("kind", RECORDS)
@@ -88,7 +95,7 @@ def test_a_body_that_the_header_does_not_commit_to_is_rejected() -> None:
 
 def test_the_size_counts_too() -> None:
     body = b"\x80"
-    header = NODE.header("vote", body)
+    header = NODE.build_header("vote", body)
     header = msgspec.structs.replace(header, body=msgspec.structs.replace(header.body, size=2))
     with pytest.raises(DecodeError, match="body does not match the digest and size"):
         assemble_record(encode_header(header), body, SOME)
@@ -124,15 +131,15 @@ def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
 def test_a_body_of_another_form_is_rejected() -> None:
     body = RECORDS["ask"].body_bytes or b""
     with pytest.raises(DecodeError, match="not a Vote"):
-        decode_body(assemble_record(encode_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.build_header("vote", body)), body, SOME))
 
 
 def test_a_vote_has_its_own_smaller_bound() -> None:
     body = b"\x00" * (VOTE_BYTES_MAX + 1)
     with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes, but the limit is {VOTE_BYTES_MAX}"):
-        decode_body(assemble_record(encode_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.build_header("vote", body)), body, SOME))
     with pytest.raises(DecodeError, match="malformed"):
-        decode_body(assemble_record(encode_header(NODE.header("permit", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.build_header("permit", body)), body, SOME))
 
 
 # Signatures
@@ -205,7 +212,7 @@ def test_another_payload_type_is_another_format() -> None:
 
 
 def assembled(kind: str, **changes: Any) -> SignedRecord:
-    return assemble_record(encode_header(NODE.header(kind, b"\x80", **changes)), b"\x80", SOME)
+    return assemble_record(encode_header(NODE.build_header(kind, b"\x80", **changes)), b"\x80", SOME)
 
 
 def test_only_a_genesis_names_no_coalition() -> None:
@@ -223,7 +230,7 @@ def test_only_a_genesis_names_no_coalition() -> None:
 
 @pytest.mark.parametrize("field", ["subject", "scopes"])
 def test_lists_of_ids_are_sorted_and_unique(field: str) -> None:
-    low, high = sorted((digest("a"), digest("b")))
+    low, high = sorted((derive_sample_digest("a"), derive_sample_digest("b")))
     assert getattr(assembled("vote", **{field: (low, high)}).header, field) == (low, high)
     for wrong in ((high, low), (low, low)):
         with pytest.raises(DecodeError, match="sorted and unique"):
@@ -254,15 +261,15 @@ def test_an_unknown_kind_is_rejected() -> None:
 
 
 def test_a_critical_field_of_the_header_that_is_not_known_rejects_the_record() -> None:
-    plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
-    assert assemble_record(reference_encode({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
+    plain: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
+    assert assemble_record(encode_with_reference({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
     with pytest.raises(DecodeError, match="critical"):
-        assemble_record(reference_encode({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
+        assemble_record(encode_with_reference({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
 
 
 def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
-    plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
-    header = reference_encode({**plain, "later": [1, {"a": b"b"}]})
+    plain: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
+    header = encode_with_reference({**plain, "later": [1, {"a": b"b"}]})
     record = assemble_record(header, b"\x80", SOME)
     assert decode_record(record.to_bytes()).header_bytes == header
     assert record.id != assemble_record(encode_header(record.header), b"\x80", SOME).id
@@ -271,10 +278,10 @@ def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
 def test_header_and_body_are_bounded() -> None:
     with pytest.raises(DecodeError, match=f"the limit is {HEADER_BYTES_MAX}"):
         assemble_record(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
-    header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    header: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
     header["body"] = {**header["body"], "size": BODY_BYTES_MAX + 1}
     with pytest.raises(DecodeError, match="not a Header"):
-        assemble_record(reference_encode(header), b"\x80", SOME)
+        assemble_record(encode_with_reference(header), b"\x80", SOME)
 
 
 @pytest.mark.parametrize(
@@ -293,13 +300,17 @@ def test_header_and_body_are_bounded() -> None:
     ],
 )
 def test_a_header_field_outside_of_its_type_is_rejected(field: str, value: Any) -> None:
-    header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    header: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
     with pytest.raises(DecodeError, match="not a Header"):
-        assemble_record(reference_encode({**header, field: value}), b"\x80", SOME)
+        assemble_record(encode_with_reference({**header, field: value}), b"\x80", SOME)
 
 
 def test_the_id_does_not_depend_on_who_has_signed_so_far() -> None:
     genesis = RECORDS["epoch"]
     alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
     assert alone.id == genesis.id
-    assert add_signature(alone, key(SOUTH)).id == add_signature(alone, key(NORTH)).id == genesis.id
+    assert (
+        add_signature(alone, derive_sample_key(SOUTH)).id
+        == add_signature(alone, derive_sample_key(NORTH)).id
+        == genesis.id
+    )

@@ -27,7 +27,7 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.limits import FETCH_IDS_MAX, FRAME_BYTES_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode_value, encode
-from strategies import of_form
+from strategies import build_struct_strategy
 
 REQUESTS: tuple[type[CanonicalStruct], ...] = (
     VoteRequestFrame,
@@ -54,7 +54,7 @@ def test_a_frame_is_read_back_on_its_own_side_only(form: type[CanonicalStruct]) 
         (decode_request, decode_response) if form in REQUESTS else (decode_response, decode_request)
     )
 
-    @given(of_form(form))
+    @given(build_struct_strategy(form))
     def holds(frame: Any) -> None:
         data = encode_frame(frame)
         assert ours(data) == frame

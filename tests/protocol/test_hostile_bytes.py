@@ -26,12 +26,12 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode
 from comity.protocol.serialization.envelope import Signature, assemble_record, decode_record, encode_header
 from comity.protocol.serialization.identifiers import sha256
-from specimens import NORTH, Pen, digest, specimens
+from sample_records import NORTH, SampleSigner, build_sample_records, derive_sample_digest
 from strategies import values
 
 pytestmark = pytest.mark.slow_file
 
-RECORDS = specimens()
+RECORDS = build_sample_records()
 KINDS = sorted(RECORDS)
 BUNDLE = Bundle(
     coalition=RECORDS["epoch"].id,
@@ -297,7 +297,9 @@ def test_a_body_of_many_strange_fields_is_read_soon() -> None:
         }
     )
     record = assemble_record(
-        encode_header(Pen(NORTH, NORTH, None, digest("c")).header("erased", body)),
+        encode_header(
+            SampleSigner(NORTH, NORTH, None, derive_sample_digest("c")).build_header("erased", body)
+        ),
         body,
         (Signature(b"k" * 32, "ed25519", b"s"),),
     )

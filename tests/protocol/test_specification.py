@@ -47,8 +47,8 @@ from comity.protocol.serialization.identifiers import (
     SpiffeId,
     Timestamp,
 )
-from specimens import NORTH, key, specimens
-from strategies import forms
+from sample_records import NORTH, build_sample_records, derive_sample_key
+from strategies import list_protocol_structs
 
 SPEC = Path(__file__).parents[2] / "docs" / "spec"
 PAGES = (
@@ -168,8 +168,8 @@ def of_records() -> list[type[CanonicalStruct]]:
         "comity.protocol.exchange.bundle",
         "comity.protocol.exchange.file_ranges",
     )
-    elsewhere = {form for form in forms() if form.__module__ in others}
-    return [form for form in forms() if form not in elsewhere | ELSEWHERE]
+    elsewhere = {form for form in list_protocol_structs() if form.__module__ in others}
+    return [form for form in list_protocol_structs() if form not in elsewhere | ELSEWHERE]
 
 
 @pytest.mark.mostly_slow(16)
@@ -214,7 +214,7 @@ def test_the_example_of_the_encoding_is_what_it_says() -> None:
 
 
 def test_the_example_of_a_record_is_the_golden_one() -> None:
-    record = specimens()["revocation"]
+    record = build_sample_records()["revocation"]
     text = (SPEC / "record.md").read_text(encoding="utf-8")
     shown = [
         record.id,
@@ -229,7 +229,7 @@ def test_the_example_of_a_record_is_the_golden_one() -> None:
 
 
 def test_the_example_of_a_key_is_the_golden_one() -> None:
-    public = key(NORTH).public_key
+    public = derive_sample_key(NORTH).public_key
     block = code_blocks("signatures")[0]
     assert [line.split()[1] for line in block.splitlines()] == [
         "ed25519",

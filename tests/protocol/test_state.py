@@ -21,10 +21,19 @@ from comity.protocol.decision_inputs.governance_index import (
 )
 from comity.protocol.decision_inputs.unread_records import decode_header_summary
 from comity.protocol.serialization.body_decoding import decode_body
-from specimens import NORTH, SALT, SOUTH, T0, Pen, certificate, digest, specimens
+from sample_records import (
+    NORTH,
+    SALT,
+    SOUTH,
+    T0,
+    SampleSigner,
+    build_node_certificate,
+    build_sample_records,
+    derive_sample_digest,
+)
 
-GENESIS = specimens()["epoch"]
-SUBJECTS = tuple(sorted(digest(f"subject {i}") for i in range(3)))
+GENESIS = build_sample_records()["epoch"]
+SUBJECTS = tuple(sorted(derive_sample_digest(f"subject {i}") for i in range(3)))
 
 
 @functools.cache
@@ -34,11 +43,11 @@ def pool() -> tuple[AnyRecord, ...]:
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
     directory.add_member_keys(epoch.members)
-    records = [certificate(NORTH, GENESIS.id), certificate(SOUTH, GENESIS.id)]
+    records = [build_node_certificate(NORTH, GENESIS.id), build_node_certificate(SOUTH, GENESIS.id)]
     for record in records:
         directory.add_certified_key(verify_record(record, directory))
     for member in (NORTH, SOUTH):
-        owner = Pen(member, member, None, GENESIS.id)
+        owner = SampleSigner(member, member, None, GENESIS.id)
         records += [
             owner.write("owner_policy", OwnerPolicy(SALT, ()), at, name="owner", number=number)
             for number, at in ((1, T0), (1, T0 + 1), (2, T0))

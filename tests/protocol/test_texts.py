@@ -15,7 +15,7 @@ from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN, ShortText
-from strategies import forms
+from strategies import list_protocol_structs
 
 VECTORS: dict[str, list[dict[str, str]]] = json.loads(
     (Path(__file__).parents[1] / "vectors" / "texts.json").read_text(encoding="utf-8")
@@ -79,7 +79,7 @@ def test_every_text_of_every_form_is_one_that_can_be_shown() -> None:
             case _:
                 pass
 
-    for form in forms():
+    for form in list_protocol_structs():
         info = mi.type_info(form)
         assert isinstance(info, mi.StructType)
         assert issubclass(form, CanonicalStruct)

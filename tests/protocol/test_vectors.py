@@ -16,7 +16,7 @@ import golden
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.kinds import KINDS
-from reference_encoding import reference_encode
+from reference_encoding import encode_with_reference
 
 VECTORS = {path.stem: path for path in sorted((golden.FOLDER / golden.RECORDS).glob("*.json"))}
 PAYLOAD_TYPE = "application/vnd.comity.record.v1+msgpack"
@@ -39,7 +39,7 @@ def value_of(readable: Any) -> Any:
 
 def test_the_code_writes_what_it_wrote_before() -> None:
     """If this is meant: `scripts/vectors --write`, and a change of the protocol's version."""
-    assert golden.differences() == []
+    assert golden.find_differences() == []
 
 
 def test_every_kind_with_a_form_has_a_vector() -> None:
@@ -51,7 +51,7 @@ def test_every_kind_with_a_form_has_a_vector() -> None:
 def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
     """docs/spec/encoding.md, record.md and signatures.md, with hashlib and another Ed25519."""
     case = vector(kind)
-    header, body = (reference_encode(value_of(case[part])) for part in ("header", "body"))
+    header, body = (encode_with_reference(value_of(case[part])) for part in ("header", "body"))
     assert header.hex() == case["header_bytes"]
     assert body.hex() == case["body_bytes"]
     committed = value_of(case["header"])["body"]
@@ -69,7 +69,7 @@ def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
         Ed25519PublicKey.from_public_bytes(public).verify(value, signed)
         signatures.append([identity, signature["suite"], value])
     assert signatures == sorted(signatures)
-    assert reference_encode([PAYLOAD_TYPE, header, signatures, body]).hex() == case["record"]
+    assert encode_with_reference([PAYLOAD_TYPE, header, signatures, body]).hex() == case["record"]
 
 
 @pytest.mark.mostly_slow(8)
@@ -94,25 +94,25 @@ def test_the_product_reads_the_vector(kind: str) -> None:
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
-    golden.write(tmp_path)
+    golden.write_files(tmp_path)
     return tmp_path
 
 
 @pytest.mark.slow
 def test_a_difference_is_named(copy: Path) -> None:
-    assert golden.differences(copy) == []
+    assert golden.find_differences(copy) == []
     records = copy / golden.RECORDS
     vote = json.loads((records / "vote.json").read_text(encoding="utf-8"))
     (records / "vote.json").write_text(json.dumps({**vote, "id": "00"}), encoding="utf-8")
     (records / "ask.json").unlink()
     (records / "decree.json").write_text("{}", encoding="utf-8")
-    assert golden.differences(copy) == [
+    assert golden.find_differences(copy) == [
         "records/ask.json: the file is missing",
         "records/decree.json: the code does not generate this file",
         "records/vote.json: these fields differ: id",
     ]
-    golden.write(copy)
-    assert golden.differences(copy) == []
+    golden.write_files(copy)
+    assert golden.find_differences(copy) == []
 
 
 def test_a_checkpoint_and_its_cosignature_verify_by_the_formats_of_c2sp() -> None:

@@ -15,7 +15,7 @@ from comity.protocol.decision_inputs.column_classes import (
 )
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
-from specimens import specimens
+from sample_records import build_sample_records
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(str(Path(__file__).parent))
@@ -35,7 +35,7 @@ NAMES = ["WARD", "email", "has_email", "ward"]
     ],
 )
 def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
-    group = replace(decode_body(specimens()["intent"]).classes[0], listed=listed, columns=columns)
+    group = replace(decode_body(build_sample_records()["intent"]).classes[0], listed=listed, columns=columns)
     personal = [
         compute_policy_column_key("email"),
         compute_policy_column_key("has_email"),
@@ -45,7 +45,7 @@ def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
         ClassifiedColumns("other", keys=compute_policy_column_key(other_class)),
         ClassifiedColumns("personal", keys=b"".join(sorted(personal))),
     )
-    claim = decode_body(specimens()["permit"]).claims[0]
+    claim = decode_body(build_sample_records()["permit"]).claims[0]
     claim = replace(
         claim,
         extent=Extent(((0, 0),), ((0, 0),)),

@@ -28,11 +28,11 @@ from comity.node.core.service import CoalitionService
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
+from lineage_scenarios import obtain_permit
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
 from memory_store import MemoryStore
-from next_epochs import commits, successor
-from nodes import Inline, TrioClock, until
-from stories import permit_of
-from world import ENGINES, NORTH, SOUTH, START, World
+from next_epochs import build_next_epoch, sign_ballot_commits
+from virtual_time_nodes import InlineRunner, TrioClock, advance_time_until
 
 HERE = Path(__file__).parent
 with pytest.MonkeyPatch.context() as patch:
@@ -61,7 +61,7 @@ def secret(name: str) -> SigningKey:
 class Meeting:
     """A node of the product, of one member, and a peer by the pages, of the other."""
 
-    world: World = field(default_factory=lambda: World((NORTH, SOUTH)))
+    world: MemoryCoalition = field(default_factory=lambda: MemoryCoalition((NORTH, SOUTH)))
     missing: list[bytes] = field(default_factory=list)
     code: str = "governance_missing"
 
@@ -71,8 +71,8 @@ class Meeting:
             north.certify("n2", transport_key=transport_key(NORTH_SEED)),
             south.certify("n2", transport_key=transport_key(SOUTH_SEED)),
         ]
-        self.world.tell(*self.certificates)
-        north.node = north.node_author("n2", self.certificates[0])
+        self.world.distribute_records(*self.certificates)
+        north.node = north.build_node_identity("n2", self.certificates[0])
         self.automation = north.credential("automation/two", kind="automation", held_by="node/n2")
         self.clock = TrioClock()
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
@@ -89,7 +89,7 @@ class Meeting:
         self.core.admit_records((*self.world.common, *self.certificates, self.automation))
         self.core.store.put([self.world.genesis])
         self.core.drain_outbox()
-        self.service = CoalitionService(self.core, Inline())
+        self.service = CoalitionService(self.core, InlineRunner())
         self.transport = Libp2pTransport(
             NORTH_SEED, ("/ip4/127.0.0.1/tcp/0",), self.service.handle_request, Random(1)
         )
@@ -125,16 +125,16 @@ class Meeting:
             nursery.cancel_scope.cancel()
 
     async def until(self, condition: Callable[[], Any]) -> None:
-        await until(condition, WITHIN_S)
+        await advance_time_until(condition, WITHIN_S)
 
 
 async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
     """`feed` to its end, `fetch`, and `head` with the certificate of what was made."""
     meeting = Meeting()
     north = meeting.world[NORTH]
-    meeting.world.tell(meeting.automation)
-    permit = permit_of(meeting.world, north.intent("plain/a", who="automation/two"))
-    made = north.actuate(permit)
+    meeting.world.distribute_records(meeting.automation)
+    permit = obtain_permit(meeting.world, north.intent("plain/a", who="automation/two"))
+    made = north.record_materialization(permit)
     needed = [r for r in (north.holdings.get(i) for i in north.holdings._execution) if r is not None]
     meeting.core.admit_records(r.record for r in needed)
     async with meeting.connected() as asking:
@@ -163,9 +163,9 @@ async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
 
 
 async def test_it_takes_an_epoch_that_a_ballot_chose_and_hands_it_on() -> None:
-    meeting = Meeting(World((NORTH, SOUTH), ballots=True))
-    epoch = successor(meeting.world, START, certificate="ballot")
-    meeting.core.accept_epoch(epoch, commits(meeting.world, epoch, (NORTH, SOUTH)))
+    meeting = Meeting(MemoryCoalition((NORTH, SOUTH), ballots=True))
+    epoch = build_next_epoch(meeting.world, START, certificate="ballot")
+    meeting.core.accept_epoch(epoch, sign_ballot_commits(meeting.world, epoch, (NORTH, SOUTH)))
     async with meeting.connected() as asking:
         await meeting.peer.pull(asking, b"north")
     assert [each.id for each in meeting.library.chain] == [meeting.world.genesis.id, epoch.id]

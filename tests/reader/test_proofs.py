@@ -26,9 +26,16 @@ from comity.protocol.pooling.merging import PooledResult, pool_responses
 from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.body_decoding import decode_body
-from command_line import comity
-from pooling import TOTAL, offer, roots, study, terms, visits
-from studies import INSTITUTE, NORTH, SOUTH, studies
+from command_line import run_comity
+from pooling_study import (
+    TOTAL_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_pooling_study,
+    get_roots_path,
+    offer_table,
+)
+from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(str(Path(__file__).parent))
@@ -171,7 +178,7 @@ def test_specified_merge_gives_the_hashed_bytes(kind):
 
 
 def verify_with_both(proof: Path, roots_file: Path) -> dict[str, Any]:
-    verified = comity("verify", proof, "--roots", roots_file, "--json").json
+    verified = run_comity("verify", proof, "--roots", roots_file, "--json").json
     assert verified["pooled"] == proofs.verify_proof(
         proof.read_bytes(), reader.read_roots(roots_file.read_bytes())
     )
@@ -201,7 +208,7 @@ def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
     assert verified["pooled"]["missing"] == verified["omitted_sites"] == ["practice.example"]
     ((_, (count,)),) = verified["pooled"]["rows"]
     assert (count["low"], count["high"], count["exact"]) == ("80", None, False)
-    output = " ".join(comity("verify", proof, "--roots", roots_file).output.split())
+    output = " ".join(run_comity("verify", proof, "--roots", roots_file).output.split())
     assert "The requester's recorded result does not list practice.example as missing" in output
     assert "does not compare the query's SQL with the plan" in output
     assert "does not check approvals" in output
@@ -209,20 +216,20 @@ def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
 
 def test_verify_attributes_the_content_of_a_version_to_its_writer(tmp_path):
     bundle, roots_file = extract_proof("ff3d8104", "export.bundle", tmp_path, "own")
-    output = " ".join(comity("verify", bundle, "--roots", roots_file).output.split())
+    output = " ".join(run_comity("verify", bundle, "--roots", roots_file).output.split())
     for claim in ("the file's SHA-256 digest is", "the columns are: email", "Comity withheld notes"):
         assert f"According to the writer, {claim}" in output
-    assert "sha256" in comity("verify", bundle, "--roots", roots_file, "--json").json["writer_claims"]
+    assert "sha256" in run_comity("verify", bundle, "--roots", roots_file, "--json").json["writer_claims"]
 
 
 @pytest.fixture(scope="module")
 def asker():
     """The institute, which is also a site. The south has too few patients to count, and does not offer `age`."""
-    with studies() as here:
-        institute, north, south = study(here, terms("visits"))
-        offer(institute, institute, "visits", visits(east=20))
-        offer(north, institute, "visits", visits(east=22))
-        offer(south, institute, "visits", visits(east=4), "--without", "age")
+    with run_study_harness() as here:
+        institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
+        offer_table(institute, institute, "visits", build_visits_table(east=20))
+        offer_table(north, institute, "visits", build_visits_table(east=22))
+        offer_table(south, institute, "visits", build_visits_table(east=4), "--without", "age")
         yield institute
 
 
@@ -275,23 +282,26 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
 )
 def test_asker_cannot_remove_a_site(asker, tmp_path, condition, missing, error):
     proof = tmp_path / "proof"
-    asker.comity("pool", TOTAL.format("visits") + condition, "--partial", "--proof", proof)
-    ((_, (count, *_)),) = verify_with_both(proof, roots(asker))["pooled"]["rows"]
+    asker.comity("pool", TOTAL_SQL.format("visits") + condition, "--partial", "--proof", proof)
+    ((_, (count, *_)),) = verify_with_both(proof, get_roots_path(asker))["pooled"]["rows"]
     assert (count["low"], count["high"]) == ("42", None if condition else "46")
     rewrite_proof(proof, asker, missing)
     assert (
-        error in comity("verify", proof, "--roots", roots(asker), "--json", status=1).json["error"]["message"]
+        error
+        in run_comity("verify", proof, "--roots", get_roots_path(asker), "--json", status=1).json["error"][
+            "message"
+        ]
     )
     with pytest.raises(reader.Bad, match="pooling_wrong"):
-        proofs.verify_proof(proof.read_bytes(), reader.read_roots(roots(asker).read_bytes()))
+        proofs.verify_proof(proof.read_bytes(), reader.read_roots(get_roots_path(asker).read_bytes()))
 
 
 @pytest.mark.slow
 def test_selecting_fewer_sites_asks_a_new_question_with_an_exact_proof(asker, tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_STORE", str(tmp_path))
-    sql, proof = TOTAL.format("visits"), tmp_path / "proof"
+    sql, proof = TOTAL_SQL.format("visits"), tmp_path / "proof"
     asker.comity("pool", sql)
     asker.comity("pool", sql, "--sites", NORTH, "--proof", proof, "--asset", "total")
-    verified = verify_with_both(proof, roots(asker))
+    verified = verify_with_both(proof, get_roots_path(asker))
     ((_, (count, *_)),) = verified["pooled"]["rows"]
     assert (verified["asked"], count["low"], count["exact"]) == ([NORTH], "22", True)

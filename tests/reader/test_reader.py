@@ -22,7 +22,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from attested import CONTEXT_KEY, attested, recognising, signed
+from attestation_builders import (
+    CONTEXT_KEY,
+    build_attestation,
+    build_signed_content_fields,
+    sign_reference_values,
+)
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
@@ -34,10 +39,10 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.exchange.sealing import compute_salted_digest
-from made_evidence import nitro
-from next_epochs import after_a_ballot
-from stories import Pooled, permit_of, roots_of
-from world import ENGINES, NORTH, SOUTH, START, World, key
+from lineage_scenarios import PooledScenario, build_genesis_roots, obtain_permit
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition, derive_test_key
+from next_epochs import build_world_after_ballot
+from synthetic_evidence import nitro
 
 HERE = Path(__file__).parent
 with pytest.MonkeyPatch.context() as patch:
@@ -48,9 +53,12 @@ with pytest.MonkeyPatch.context() as patch:
     writer: Any = import_module("writer")
     cases: Any = import_module("written_cases")
 
-STORY = Pooled.told()
+STORY = PooledScenario.build()
 ROOTS = STORY.roots()
-GOOD = {"permitted": STORY.bundle().to_bytes(), "refused": STORY.refusal_bundle().to_bytes()}
+GOOD = {
+    "permitted": STORY.export_lineage_bundle().to_bytes(),
+    "refused": STORY.export_refusal_bundle().to_bytes(),
+}
 EITHER = pytest.mark.parametrize("name", GOOD)
 FLIPS = 150
 
@@ -130,29 +138,36 @@ def test_both_verify_what_the_product_exports(name: str) -> None:
     assert both_say(GOOD[name], ROOTS, name) == "verified"
 
 
-@pytest.mark.parametrize(("by", "said"), [(CONTEXT_KEY, "verified"), (key("operator"), "output_unsigned")])
+@pytest.mark.parametrize(
+    ("by", "said"), [(CONTEXT_KEY, "verified"), (derive_test_key("operator"), "output_unsigned")]
+)
 def test_both_ask_for_the_signature_of_an_attested_context(by: Any, said: str) -> None:
-    world = World(publishers=(NORTH,), edition=Edition.THIRD)
+    world = MemoryCoalition(publishers=(NORTH,), edition=Edition.THIRD)
     north, content = world[NORTH], Content(digest=bytes(32), size=1, media_type="text/csv")
     intent = north.intent("plain/a")
-    evidence = attested(north, intent.id, lambda nonce: nitro(nonce, START))
-    world.tell(recognising(north), recognising(north, **evidence.machines))
+    evidence = build_attestation(north, intent.id, lambda nonce: nitro(nonce, START))
+    world.distribute_records(sign_reference_values(north), sign_reference_values(north, **evidence.machines))
     permit = world.decide(intent, (evidence.attestation,)).permit.record
     data = export_bundle(
-        [north.actuate(permit, **signed(f"{NORTH}/plain/a", content, by)).id], north.holdings
+        [
+            north.record_materialization(
+                permit, **build_signed_content_fields(f"{NORTH}/plain/a", content, by)
+            ).id
+        ],
+        north.holdings,
     ).to_bytes()
-    assert said_by_the_reader(data, roots_of(world)) == said
+    assert said_by_the_reader(data, build_genesis_roots(world)) == said
     engines = dict.fromkeys(ENGINES, Edition.THIRD)
     with nullcontext() if said == "verified" else pytest.raises(VerificationError, match=said):
-        verify_bundle(data, roots_of(world), engines)
+        verify_bundle(data, build_genesis_roots(world), engines)
 
 
 def test_both_verify_what_follows_a_ballot() -> None:
-    world = after_a_ballot()
+    world = build_world_after_ballot()
     north = world[NORTH]
-    made = north.actuate(permit_of(world, north.intent("patients")))
+    made = north.record_materialization(obtain_permit(world, north.intent("patients")))
     data = export_bundle((made.id,), north.holdings).to_bytes()
-    assert both_say(data, roots_of(world), "a ballot") == "verified"
+    assert both_say(data, build_genesis_roots(world), "a ballot") == "verified"
 
 
 def test_both_verify_the_golden_bundle_of_two_ballots() -> None:

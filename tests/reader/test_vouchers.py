@@ -18,10 +18,15 @@ from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, VoucherSig
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.body_decoding import decode_body
-from next_epochs import commits, successor
-from regions import Border, above, recognition_of
-from stories import permit_of, released, roots_of, share
-from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, World
+from lineage_scenarios import (
+    build_genesis_roots,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from linked_coalitions import CarrierMember, build_recognition, create_upper_coalition
+from memory_coalition import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from next_epochs import build_next_epoch, sign_ballot_commits
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(str(Path(__file__).parent))
@@ -34,7 +39,10 @@ SIGNERS = (NORTH, SOUTH, EAST)
 
 def both_say(world, target):
     """What the reader and the product make of a bundle: its vouchings, or why it is bad."""
-    data, roots = export_bundle([target.id], world[target.header.member].holdings).to_bytes(), roots_of(world)
+    data, roots = (
+        export_bundle([target.id], world[target.header.member].holdings).to_bytes(),
+        build_genesis_roots(world),
+    )
     bundle = reader.verified(data, roots.coalition, 0, roots.epoch)
     try:
         ours = vouchers.vouchings(bundle)
@@ -53,20 +61,24 @@ class Story:
     """NORTH carries what SOUTH has made. `later` is an epoch that the region has adopted, and the alliance pins."""
 
     def __init__(self, *, later=False, ballots=False):
-        region = self.region = World((*SIGNERS, WEST), edition=Edition.FOURTH, ballots=ballots)
-        version, pin = released(region, SOUTH), {}
+        region = self.region = MemoryCoalition((*SIGNERS, WEST), edition=Edition.FOURTH, ballots=ballots)
+        version, pin = materialize_released_asset(region, SOUTH), {}
         if later:
-            epoch = successor(region, START - 10, certificate="ballot" if ballots else "unanimous")
+            epoch = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
             pin = {"epoch": epoch.id, "epoch_number": 1}
             for member in region.members.values():
-                member.holdings.adopt_epoch(epoch, commits=commits(region, epoch, SIGNERS * ballots))
-        self.upper = above((NORTH, SOUTH, INSTITUTE), recognition_of(region, "The Région 7!", **pin))
-        self.border = Border(region, self.upper, NORTH)
-        self.border.agree(SOUTH)
-        self.crossing, self.wanted = self.border.crossing(version)
-        (self.voucher,) = self.border.carry(self.wanted)
+                member.holdings.adopt_epoch(
+                    epoch, commits=sign_ballot_commits(region, epoch, SIGNERS * ballots)
+                )
+        self.upper = create_upper_coalition(
+            (NORTH, SOUTH, INSTITUTE), build_recognition(region, "The Région 7!", **pin)
+        )
+        self.border = CarrierMember(region, self.upper, NORTH)
+        self.border.consent_to_transfer(SOUTH)
+        self.crossing, self.wanted = self.border.build_crossing(version)
+        (self.voucher,) = self.border.run_carrier_round(self.wanted)
         self.body = decode_body(self.voucher)
-        self.permit = permit_of(self.upper, self.border.intent(self.crossing))
+        self.permit = obtain_permit(self.upper, self.border.intent(self.crossing))
         self.vouching = (f"{NORTH}/shared/regional", region.genesis.id, SIGNERS)
 
     def signed(self, **changes):
@@ -81,11 +93,11 @@ class Story:
     def forged_epoch(self):
         """The fields of a voucher under a further epoch, which only the carrier has signed."""
         last = self.region[NORTH].holdings.epoch.verified.record
-        epoch = successor(self.region, START - 5, after=last, signers=(NORTH,))
+        epoch = build_next_epoch(self.region, START - 5, after=last, signers=(NORTH,))
         said = self.upper[NORTH].node.create_record(
             "recognised_epoch", RecognizedEpoch(NO_SALT, epoch.to_bytes()), START
         )
-        self.upper.tell(said)
+        self.upper.distribute_records(said)
         return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, said.id)}
 
     def state(self, **changes):
@@ -118,23 +130,28 @@ class Story:
 def test_both_name_the_quorum_behind_a_crossing(later, ballots):
     story = Story(later=later, ballots=ballots)
     assert len(story.body.epochs) == 1 + later
-    assert both_say(story.upper, story.upper[NORTH].actuate(story.permit)) == ({story.vouching},) * 2
+    assert (
+        both_say(story.upper, story.upper[NORTH].record_materialization(story.permit))
+        == ({story.vouching},) * 2
+    )
 
 
 def test_both_follow_a_pooled_result_to_a_third_level():
     story = Story()
-    alliance, regional = story.upper, story.upper[NORTH].actuate(story.permit)
-    share(alliance, NORTH, INSTITUTE)
+    alliance, regional = story.upper, story.upper[NORTH].record_materialization(story.permit)
+    copy_execution_records(alliance, NORTH, INSTITUTE)
     intent = alliance[INSTITUTE].intent("shared/pooled", inputs=[regional.id])
-    pooled = alliance[INSTITUTE].actuate(permit_of(alliance, intent))
+    pooled = alliance[INSTITUTE].record_materialization(obtain_permit(alliance, intent))
     assert both_say(alliance, pooled) == ({story.vouching},) * 2
-    top = Border(alliance, above((INSTITUTE, BOARD), recognition_of(alliance, "")), INSTITUTE)
-    top.agree(NORTH, SOUTH)
-    story.border.agree(SOUTH, to=top.upper)
-    story.border.carry(story.wanted)
-    crossing, wanted = top.crossing(pooled)
-    top.carry(wanted)
-    made = top.upper[INSTITUTE].actuate(permit_of(top.upper, top.intent(crossing)))
+    top = CarrierMember(
+        alliance, create_upper_coalition((INSTITUTE, BOARD), build_recognition(alliance, "")), INSTITUTE
+    )
+    top.consent_to_transfer(NORTH, SOUTH)
+    story.border.consent_to_transfer(SOUTH, to=top.upper)
+    story.border.run_carrier_round(story.wanted)
+    crossing, wanted = top.build_crossing(pooled)
+    top.run_carrier_round(wanted)
+    made = top.upper[INSTITUTE].record_materialization(obtain_permit(top.upper, top.intent(crossing)))
     vouching = (f"{INSTITUTE}/shared/regional", alliance.genesis.id, (NORTH, SOUTH, INSTITUTE))
     assert both_say(top.upper, made) == ({vouching},) * 2
 

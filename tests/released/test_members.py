@@ -18,7 +18,7 @@ from comity.dagster_bridge import (
 from comity.node.client import CodedReason, PermittedOutput
 from comity.protocol.errors import ConfigError
 from dagster_runs import materialize
-from fake_node import FakeNode, fake_home, restricted
+from fake_node import FakeNode, create_fake_node_directory, make_restrict_decider
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 KEY, TABLE = dg.AssetKey("released"), pd.DataFrame({"days": [1], "name": ["Ada"]})
@@ -85,7 +85,10 @@ def test_a_step_calls_the_subclass_of_each_release(tmp_path: Path) -> None:
     def released() -> pd.DataFrame:
         return TABLE
 
-    with fake_home() as home, FakeNode(home, otherwise=restricted(["days"])).running() as node:
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, otherwise=make_restrict_decider(["days"])).serve() as node,
+    ):
         for kind in (Earlier, Later):
             base = tmp_path / kind.__name__
             assert materialize(node, released, resources={"io_manager": kind(base=str(base))}).success

@@ -17,8 +17,8 @@ import pytest
 from comity.node import approvals_and_tickets
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
-from specimens import specimens
-from surface import read
+from sample_records import build_sample_records
+from surface import parse_surface
 
 ROOT = Path(__file__).parents[2]
 RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/surface.txt"))
@@ -60,7 +60,7 @@ def lost_names(module_name: str, source: str) -> Iterator[str]:
 def test_a_documented_module_keeps_its_names(release: Path) -> None:
     if not git("ls-tree", release.name):
         pytest.skip(f"the history has no {release.name}")
-    surface = read((release / "surface.txt").read_text(encoding="utf-8"))
+    surface = parse_surface((release / "surface.txt").read_text(encoding="utf-8"))
     modules = {name.partition("(")[0].rpartition(".")[0] for name in surface if name.startswith("comity.")}
     # Packages have no such file, and all of them have `__all__`.
     sources = {name: git("show", f"{release.name}:{'/'.join(name.split('.')[1:])}.py") for name in modules}
@@ -81,7 +81,7 @@ def test_asking_builds_a_step_under_its_earlier_names() -> None:
 
 
 def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
-    intent, details = specimens()["intent"], {"standing": "open", "purpose": "forged"}
+    intent, details = build_sample_records()["intent"], {"standing": "open", "purpose": "forged"}
     shown = approvals_and_tickets.shown_intent(details, intent)
     assert (shown["standing"], shown["purpose"]) == (
         "open",
@@ -92,4 +92,4 @@ def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
     with pytest.raises(TypeError, match="either"):
         approvals_and_tickets.shown_intent(details, intent, said=details)
     with pytest.raises(ConfigError, match="an intent is required"):
-        approvals_and_tickets.intent_body(specimens()["permit"])
+        approvals_and_tickets.intent_body(build_sample_records()["permit"])

@@ -24,7 +24,7 @@ import pytest
 import structlog
 import trio
 
-from agents import Holder
+from agents import CredentialHolder
 from comity import step
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import list_control_records
@@ -34,12 +34,12 @@ from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import ComityError, StoreError
 from comity.protocol.sealing import MAGIC
-from command_line import comity
-from houses import inhabited, short_folder
-from older_stores import no_cursors, sql
-from released_pipeline import Pipeline, post
-from studies import Member, eventually, studies
-from waiting import Wait
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir, run_connected_nodes
+from older_stores import execute_sql, find_non_feed_cursor_rows
+from released_pipeline import Pipeline, post_to_local_api
+from study_coalitions import StudyMember, run_study_harness, wait_until_truthy
+from waiting import PollTimer
 
 pytestmark = [
     pytest.mark.slow,
@@ -67,7 +67,7 @@ class Study:
 
     def comity(self, words: str, home: str = "clinic") -> Any:
         named = () if words.startswith("verify ") else ("--home", home)
-        return comity(*words.format(**self.made["ids"]).split(), *named, "--json").json
+        return run_comity(*words.format(**self.made["ids"]).split(), *named, "--json").json
 
     def pipeline(self, home: str = "clinic", **variables: str) -> Pipeline:
         """The definitions of the clinic, or of its partner."""
@@ -87,14 +87,14 @@ class Study:
     async def running(self, *names: str) -> AsyncGenerator[None]:
         """The nodes of these homes."""
         homes = {f"{name}.example": NodeDirectory(self.folder / name) for name in names}
-        async with inhabited(homes):
+        async with run_connected_nodes(homes):
             yield
 
 
 @pytest.fixture(params=[FIRST])
 def study(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Study]:
     release = Path(__file__).parent / request.param
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         with tarfile.open(release / "study.tar.xz") as archive:
             # The first releases of Python 3.11 know no `filter=`.
             archive.extraction_filter = lambda member, _: member
@@ -182,29 +182,37 @@ def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> No
     study.comity("node backup second.backup")
     coalition = study.comity("coalition list")[0]["name"]
     study.comity(f"audit --coalition {coalition} --out second-report")
-    assert [(str(SCHEMA_VERSION),)] not in [sql(store, schema) for store in stores]
+    assert [(str(SCHEMA_VERSION),)] not in [execute_sql(store, schema) for store in stores]
     for store in stores:
-        records = sql(store, "SELECT * FROM records")
+        records = execute_sql(store, "SELECT * FROM records")
         Store(store).close()
-        assert (sql(store, schema), no_cursors(store)) == ([(str(SCHEMA_VERSION),)], [])
-        assert sql(store, "SELECT * FROM records") == records
-        intents = sql(store, "SELECT row FROM records WHERE kind = 'intent' ORDER BY row")
-        assert sql(store, "SELECT DISTINCT row FROM outputs ORDER BY row") == intents != []
+        assert (execute_sql(store, schema), find_non_feed_cursor_rows(store)) == (
+            [(str(SCHEMA_VERSION),)],
+            [],
+        )
+        assert execute_sql(store, "SELECT * FROM records") == records
+        intents = execute_sql(store, "SELECT row FROM records WHERE kind = 'intent' ORDER BY row")
+        assert execute_sql(store, "SELECT DISTINCT row FROM outputs ORDER BY row") == intents != []
         versions = "SELECT id FROM versions JOIN records USING (row)"
-        assert sql(store, f"SELECT actuation FROM heads EXCEPT {versions}") == []
+        assert execute_sql(store, f"SELECT actuation FROM heads EXCEPT {versions}") == []
 
 
 @pytest.mark.parametrize("study", [FIRST, SECOND, THIRD], indirect=True)
 def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(study: Study) -> None:
     home = NodeDirectory(study.folder / "clinic")
     own = [
-        each for (each,) in sql(home.store, "SELECT id FROM records WHERE own_index IS NOT NULL ORDER BY row")
+        each
+        for (each,) in execute_sql(
+            home.store, "SELECT id FROM records WHERE own_index IS NOT NULL ORDER BY row"
+        )
     ]
     Store(home.store).close()
-    sql(home.store, "CREATE TRIGGER full BEFORE INSERT ON leaves BEGIN SELECT raise(ABORT, 'no space'); END")
+    execute_sql(
+        home.store, "CREATE TRIGGER full BEFORE INSERT ON leaves BEGIN SELECT raise(ABORT, 'no space'); END"
+    )
     with closing(Store(home.store)) as store, pytest.raises(StoreError, match="no space"):
         build_core(read_node_directory(home), store, SystemClock())
-    sql(home.store, "DROP TRIGGER full")
+    execute_sql(home.store, "DROP TRIGGER full")
     for _ in range(2):
         with closing(Store(home.store)) as store:
             core = build_core(read_node_directory(home), store, SystemClock())
@@ -263,7 +271,7 @@ def go_on_with_what_waited(study: Study) -> None:
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
-        answer = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
+        answer = post_to_local_api(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
         assert (answer["intent"], answer["outcome"]) == (intent, "execute")
 
 
@@ -292,7 +300,7 @@ async def test_a_coalition_with_ballots_goes_on(study: Study) -> None:
         for home in ("north", "south"):
             (file,) = (study.folder / home / "proposals").glob("*.toml")
             study.comity(f"coalition sign {file} --yes", home)
-        wait = Wait(30)
+        wait = PollTimer(30)
         while study.comity("coalition show")["epoch"] != proposal["epoch"]:
             wait.pause()
         assert study.pipeline(FOLLOW_UP="3").run("costs", "grouped").success
@@ -300,7 +308,7 @@ async def test_a_coalition_with_ballots_goes_on(study: Study) -> None:
 
     async with study.running(*homes):
         await trio.to_thread.run_sync(people)
-    comity(
+    run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
     )
     assert study.comity("node doctor", "restored")["sound"]
@@ -314,10 +322,10 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
         assert pipeline.run("overview").success
         return {name: table.to_dict("list") for name, table in pipeline.names["READ"].items()}
 
-    with studies() as here:
-        member = Member("clinic.example", study.folder / "clinic")
+    with run_study_harness() as here:
+        member = StudyMember("clinic.example", study.folder / "clinic")
         here.start(member)
-        here.start(Member("institute.example", study.folder / "institute"))
+        here.start(StudyMember("institute.example", study.folder / "institute"))
         study.comity("node status --until all --coalition study")
         look_again(study)
         tables = study.made["tables"]
@@ -330,11 +338,11 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
         partner = study.pipeline("institute")
         assert partner.run("pooled").success
         assert partner.names["READ"]["copy"].to_dict("list") == tables["released"]
-        assert Holder(member, "a1", study.folder / "agent.pem").rows("SELECT sum(days) FROM patients") == [
-            (971,)
-        ]
+        assert CredentialHolder(member, "a1", study.folder / "agent.pem").query_rows(
+            "SELECT sum(days) FROM patients"
+        ) == [(971,)]
         assert len(study.comity("agent show a1")["calls"]) == 3
-    comity(
+    run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
     )
     assert len(study.comity("coalition list", "restored")) == 2
@@ -345,9 +353,9 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
     program, tables = runpy.run_path(str(study.release / "program.py")), study.made["tables"]
     clinic, institute, ministry = (study.folder / name for name in ("clinic", "institute", "ministry"))
     derive = program["derive"]
-    with studies() as here:
+    with run_study_harness() as here:
         for home in (clinic, institute, ministry):
-            here.start(Member(f"{home.name}.example", home))
+            here.start(StudyMember(f"{home.name}.example", home))
         for coalition in ("study", "alliance"):
             study.comity(f"node status --until all --coalition {coalition}")
         look_again(study)
@@ -358,7 +366,7 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
         assert derive(institute, "pooled", "clinic.example/released") == tables["patients"]
 
         # The result waits until the officer has approved it.
-        files, bridge = program["store"](clinic), Member("clinic.example", clinic).bridge
+        files, bridge = program["store"](clinic), StudyMember("clinic.example", clinic).bridge
         assert files.copy_approved(bridge) == ([], [])
         officer = "counts --key officer.pem --credential {officer}"
         parts = study.comity(f"release show {officer}")["parts"]
@@ -369,7 +377,7 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
 
         # The alliance demands a voucher, and has only that of the release.
         assert derive(ministry, "national", "clinic.example/regional") == tables["enrolment"]
-        assert len(Member("ministry.example", ministry).records("alliance", "voucher")) == 1
+        assert len(StudyMember("ministry.example", ministry).list_records("alliance", "voucher")) == 1
         study.comity("lineage export national --out national.bundle", "ministry")
         verified = study.comity("verify national.bundle --roots alliance-roots.toml")
         assert (verified["level"], len(verified["vouched"][0]["signers"])) == ("re-judged", 2)
@@ -384,7 +392,7 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
                 0,
             )
             assert len(verified["log"]["logs"]) == 1
-    comity(
+    run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
     )
     assert study.comity("key unseal clinic-own --backup clinic.backup", "restored")["changed"]
@@ -401,7 +409,7 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
     Both nodes stop a step if the project's `policy.toml` no longer compiles to the policy in force.
     """
     project, tables = study.folder / f"{home}-project", study.made["tables"][home]
-    member = Member(f"{home}.example", study.folder / home)
+    member = StudyMember(f"{home}.example", study.folder / home)
     monkeypatch.chdir(project)
 
     def export(*assets: str, **variables: str) -> dict[str, Any]:
@@ -409,11 +417,11 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
         assert pipeline.run(*assets, *tables).success
         return {name: pd.read_parquet(f"tables/{name}.parquet").to_dict("list") for name in tables}
 
-    with studies() as here:
+    with run_study_harness() as here:
         here.start(member)
         # The inputs are the versions of the release.
         assert export() == tables
-        assert member.version("partner_export")["generation"] == 2
+        assert member.get_latest_version("partner_export")["generation"] == 2
         if home == "clinic":
             first = {column: values[:1] for column, values in tables["partner_export"].items()}
             assert export("withdrawals", "patients", WITHDRAWN="p2 p3") == tables | {"partner_export": first}
@@ -435,12 +443,14 @@ def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
         [False, True],
     ]
     move_offered_files(study.folder)
-    members = [Member(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")]
-    with studies() as here:
+    members = [
+        StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")
+    ]
+    with run_study_harness() as here:
         for member in members:
             here.start(member)
         for member in members:
-            here.until_all(member, "study")
+            here.wait_until_connected(member, "study")
         look_again(study)
 
         def ask(sql: str, *options: str) -> Any:
@@ -463,12 +473,14 @@ def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
 def test_shares_closed_exports_data_cuts_and_renewals_survive_the_upgrade(study: Study) -> None:
     assert json.loads(Path("study-report/statement.json").read_text())["v"] == 6
     move_offered_files(study.folder)
-    members = [Member(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")]
-    with studies() as here:
+    members = [
+        StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")
+    ]
+    with run_study_harness() as here:
         for member in members:
             here.start(member)
         for member in members:
-            here.until_all(member, "study")
+            here.wait_until_connected(member, "study")
         look_again(study)
         check_shares(study)
         check_closed_exports(study)
@@ -508,13 +520,13 @@ def check_closed_exports(study: Study) -> None:
     assert "diagnosis" in pd.read_parquet("clinic-tables/patients.parquet")
     assert pd.read_parquet("clinic-tables/registry_export.parquet").to_dict("list") == tables["export"]
     lineage = "lineage show clinic.example/partner_export"
-    eventually(lambda: study.comity(lineage, "institute")["actuations"][0]["generation"] == 2)
+    wait_until_truthy(lambda: study.comity(lineage, "institute")["actuations"][0]["generation"] == 2)
     institute = study.pipeline("institute")
     assert institute.run("survival").success
     assert institute.names["READ"]["survival"] == tables["fetched"]["survival"]
 
 
-def check_data_cuts(study: Study, asker: Member) -> None:
+def check_data_cuts(study: Study, asker: StudyMember) -> None:
     """Each site's file has 100 patients, of whom 80 are in the cut."""
     (row,) = asker.comity("pool", "SELECT count(*) AS visits FROM visits", "--wait", 30)["rows"]
     assert (row["visits"], row["exact"]) == (160, True)
@@ -539,7 +551,7 @@ def check_renewed_credential(study: Study) -> None:
 
 
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
-    comity(
+    run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
     )
     assert study.comity("node doctor", "restored")["sound"]

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from comity import __version__
-from houses import short_folder
+from in_process_nodes import create_short_temp_dir
 from surface import (
     Surface,
-    api_document,
-    breaks,
-    command_surface,
-    documented,
-    json_surface,
-    python_surface,
-    read,
-    route_surface,
+    build_command_surface,
+    build_json_surface,
+    build_python_surface,
+    build_route_surface,
+    fetch_openapi_document,
+    find_breaking_changes,
+    find_documented_names,
+    parse_surface,
 )
 
 ROOT = Path(__file__).parents[2]
@@ -27,26 +27,30 @@ RELEASES = sorted(Path(__file__).parent.glob("*/surface.txt"))
 
 
 async def test_what_programs_call_is_still_there_and_asks_for_nothing_new() -> None:
-    with short_folder() as place:
-        now = command_surface() | json_surface() | route_surface(await api_document(place))
+    with create_short_temp_dir() as place:
+        now = (
+            build_command_surface()
+            | build_json_surface()
+            | build_route_surface(await fetch_openapi_document(place))
+        )
     assert RELEASES
     for release in RELEASES:
-        old = read(release.read_text(encoding="utf-8"))
+        old = parse_surface(release.read_text(encoding="utf-8"))
         names = [name for name in old if name.startswith("comity.")]
         # Each part of the surface was measured.
         assert {"comity exec", "comity exec --json", "POST /v1/steps", "request StepForm"} < old.keys()
         assert "comity.dagster_bridge.govern" in names
         assert "comity.dagster_bridge.GovernedFilesIOManager().before_work" in names
-        problems = breaks(old, now | python_surface(names, old))
+        problems = find_breaking_changes(old, now | build_python_surface(names, old))
         assert not problems, "\n".join([f"programs written against {release.parent.name}:", *problems])
 
 
 def test_the_manual_shows_the_python_names_that_the_next_release_has_to_keep() -> None:
     pages = [page for page in (ROOT / "docs").rglob("*.md") if "adr" not in page.parts]
-    shown = documented("\n".join(page.read_text(encoding="utf-8") for page in pages))
+    shown = find_documented_names("\n".join(page.read_text(encoding="utf-8") for page in pages))
     assert {"comity.step", "comity.Asset", "comity.Step().write", "comity.Version().record"} < shown
-    assert documented("the table `comity.versions`") == set()
-    released = read((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
+    assert find_documented_names("the table `comity.versions`") == set()
+    released = parse_surface((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
     # Members are left out: any attribute in the code of any page counts as one.
     assert {name for name in released if name.startswith("comity.") and "()" not in name} - shown == set()
 
@@ -94,7 +98,7 @@ call
     ],
 )
 def test_a_break_is_found(line: str, instead: str) -> None:
-    assert len(breaks(read(OLD), _changed(line, instead))) == 1
+    assert len(find_breaking_changes(parse_surface(OLD), _changed(line, instead))) == 1
 
 
 @pytest.mark.parametrize(
@@ -110,13 +114,15 @@ def test_a_break_is_found(line: str, instead: str) -> None:
     ],
 )
 def test_what_only_adds_is_no_break(line: str, instead: str) -> None:
-    assert breaks(read(OLD), _changed(line, instead)) == []
+    assert find_breaking_changes(parse_surface(OLD), _changed(line, instead)) == []
 
 
 def test_a_quoted_value_with_a_blank_is_one_word() -> None:
-    assert read("call\n  kind {}'a b' 'c'\n") == {"call": {"kind": {"{}'a b'", "'c'"}}}
+    assert parse_surface("call\n  kind {}'a b' 'c'\n") == {"call": {"kind": {"{}'a b'", "'c'"}}}
 
 
 def _changed(line: str, instead: str) -> Surface:
     assert f"{line}\n" in OLD
-    return read("\n".join(each for each in OLD.replace(f"{line}\n", f"{instead}\n").splitlines() if each))
+    return parse_surface(
+        "\n".join(each for each in OLD.replace(f"{line}\n", f"{instead}\n").splitlines() if each)
+    )

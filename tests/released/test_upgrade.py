@@ -34,13 +34,13 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
 from comity.protocol.editions import EDITION_LIMITS, Edition
-from command_line import comity
-from houses import environment
-from older_stores import sql
-from organizations import CONTEXT, DIGEST, Organization, founded_organizations
-from studies import BASE, policy
-from witnessed_logs import history, shown
-from world import FOUR
+from command_line import run_comity
+from in_process_nodes import build_clean_environment
+from memory_coalition import FOUR_MEMBERS
+from older_stores import execute_sql
+from organizations import CONTEXT, DIGEST, OrganizationProcess, run_organizations
+from study_coalitions import BASE, build_policy_toml
+from witness_simulation import build_cosign_request, build_log_leaves
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -59,7 +59,7 @@ def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
     return folder / "src"
 
 
-class Released(Organization):
+class Released(OrganizationProcess):
     """A member whose node is that of the release."""
 
     source: Path
@@ -70,7 +70,7 @@ class Released(Organization):
             [sys.executable, "-P", "-m", "comity.node.cli", *words],
             stdout=subprocess.PIPE,
             text=True,
-            env=environment(PYTHONPATH=str(self.source)),
+            env=build_clean_environment(PYTHONPATH=str(self.source)),
             start_new_session=True,
         )
 
@@ -109,7 +109,7 @@ def make_partitions(client: NodeClient, keys: list[str]) -> None:
         keys = keys[1 + len(made.also) :]
 
 
-def make_from_partitions(by: Organization, count: int) -> None:
+def make_from_partitions(by: OrganizationProcess, count: int) -> None:
     """Make an asset from so many partitions of another one. `pytest -rP` shows what it takes."""
     client = NodeClient.of_home(by.home, timeout_s=60)
     keys, began = [f"day-{number}" for number in range(count)], time.monotonic()
@@ -123,30 +123,30 @@ def make_from_partitions(by: Organization, count: int) -> None:
         answer = client.submit_step(form)
         assert answer.outcome == "execute", answer
         decided = time.monotonic()
-        by.make(answer)
+        by.materialize_output(answer)
         took = f"decided in {decided - made:.1f} s, recorded in {time.monotonic() - decided:.1f} s"
         sys.stdout.write(f"{run} asset from {count} partitions: {took}\n")
     sys.stdout.write(f"all: {time.monotonic() - began:.1f} s\n")
 
 
-def read_an_indexed_version(new: Organization, old: Organization) -> None:
+def read_an_indexed_version(new: OrganizationProcess, old: OrganizationProcess) -> None:
     """The release takes a record that names an index of subjects as an input, and judges the new node's votes alike."""
-    new.make(new.step("plain/decisions"), SubjectSet("id", ["4711"]))
-    assert len(new.comity("why", "--subject", "4711")["decisions"]) == 1
-    old.make(old.step("plain/letters", f"{new.member}/plain/decisions"))
+    new.materialize_output(new.submit_step("plain/decisions"), SubjectSet("id", ["4711"]))
+    assert len(new.run_command("why", "--subject", "4711")["decisions"]) == 1
+    old.materialize_output(old.submit_step("plain/letters", f"{new.member}/plain/decisions"))
     bundle = old.home.parent / "letters.bundle"
-    old.comity("lineage", "export", "plain/letters", "--out", bundle)
+    old.run_command("lineage", "export", "plain/letters", "--out", bundle)
     words = ["verify", str(bundle), "--roots", str(old.home / "roots.toml"), "--json"]
     verified = subprocess.run(
         [sys.executable, "-P", "-m", "comity.node.cli", *words],
         capture_output=True,
-        env=environment(PYTHONPATH=str(Released.source)),
+        env=build_clean_environment(PYTHONPATH=str(Released.source)),
         check=True,
     )
     assert json.loads(verified.stdout)["level"] == "re-judged"
 
 
-def prove_two_histories(by: Organization, against: Organization) -> bytes:
+def prove_two_histories(by: OrganizationProcess, against: OrganizationProcess) -> bytes:
     """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
     home, other = NodeDirectory(by.home), read_node_directory(NodeDirectory(against.home))
     author = SigningIdentity(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
@@ -154,44 +154,46 @@ def prove_two_histories(by: Organization, against: Organization) -> bytes:
         core = build_core(read_node_directory(home), store, SystemClock())
         origin = build_log_origin(against.member, core.coalition, author.signer.public_key, 1)
         for name in ("one", "two"):
-            handle_cosign_request(core, shown(author, origin, history(name, 3)), other.config.node)
+            handle_cosign_request(
+                core, build_cosign_request(author, origin, build_log_leaves(name, 3)), other.config.node
+            )
         ((proof, _),) = list_log_fork_proofs(core)
     # The other node would stop at these checkpoints as soon as it is upgraded.
-    sql(home.store, "DELETE FROM cosigned")
+    execute_sql(home.store, "DELETE FROM cosigned")
     return proof.id
 
 
-def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
+def bear_with_logs(new: OrganizationProcess, old: OrganizationProcess, proof: bytes) -> None:
     """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
     problems = AuditClient(NodeClient.of_home(new.home, "reader")).request_cosignatures()["problems"]
     assert (
         problems[f"{old.member}/node/n1"]
         == "the witness runs a version of Comity that does not support cosigning"
     )
-    assert sql(
+    assert execute_sql(
         NodeDirectory(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof
     ) == [(1,)]
-    assert all(each["counted"] for each in old.comity("node", "status")["members"])
+    assert all(each["counted"] for each in old.run_command("node", "status")["members"])
     lines = [json.loads(line) for line in old.log.read_text().splitlines()]
     assert [each for each in lines if each["level"] == "error"] == []
 
 
-def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) -> None:
+def upgrade_one_by_one(members: list[OrganizationProcess], *, have_logs: bool = False) -> None:
     """Old nodes and new ones decide together, and read what the others have made."""
     first, *others = members
     automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
     for each in (first, others[-1]):
-        each.comity("node", "status", "--until", "all", "--within", "60")
-        each.comity("credential", "issue", *automation, "--class", "data-steward")
-    first.make(first.step("plain/before"))
-    first.make(first.step("plain/reader", "plain/before"))
+        each.run_command("node", "status", "--until", "all", "--within", "60")
+        each.run_command("credential", "issue", *automation, "--class", "data-steward")
+    first.materialize_output(first.submit_step("plain/before"))
+    first.materialize_output(first.submit_step("plain/reader", "plain/before"))
     for number, each in enumerate(members):
         each.kill()
         proof = prove_two_histories(first, others[-1]) if number == 0 and not have_logs else b""
-        each.__class__ = Organization
+        each.__class__ = OrganizationProcess
         each.start()
-        assert each.ready()["ready"]
-        each.comity("node", "status", "--until", "all", "--within", "60")
+        assert each.wait_until_ready()["ready"]
+        each.run_command("node", "status", "--until", "all", "--within", "60")
         if number == 0:
             read_an_indexed_version(first, others[-1])
             if have_logs:
@@ -201,10 +203,10 @@ def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) 
                 bear_with_logs(first, others[-1], proof)
         # Old nodes ask new ones, and new ones old ones; each reads what the other has made.
         for by in (first, others[-1]):
-            answer = by.step(f"plain/after-{number}-{by.member.partition('.')[0]}")
+            answer = by.submit_step(f"plain/after-{number}-{by.member.partition('.')[0]}")
             assert answer.outcome == "execute", answer.causes
-            by.make(answer)
-    (use,) = first.comity("uses", "plain/before")["uses"]
+            by.materialize_output(answer)
+    (use,) = first.run_command("uses", "plain/before")["uses"]
     assert (use["asset"], use["steps"]) == (f"{first.member}/plain/reader", 1)
 
 
@@ -216,14 +218,14 @@ def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def upgrade_the_rules(members: list[Organization]) -> None:
+def upgrade_the_rules(members: list[OrganizationProcess]) -> None:
     first, *others = members
     draft = first.home.parent / "next.toml"
-    first.comity("coalition", "upgrade", "--out", draft)
+    first.run_command("coalition", "upgrade", "--out", draft)
     for each in others:
-        comity("coalition", "sign", draft, "--yes", "--home", each.home)
+        run_comity("coalition", "sign", draft, "--yes", "--home", each.home)
     for each in members:
-        each.comity("coalition", "join", draft)
+        each.run_command("coalition", "join", draft)
 
 
 @pytest.mark.parametrize(
@@ -244,13 +246,13 @@ def test_members_of_a_later_release_upgrade_one_by_one(
         pytest.skip("other tests decide with an earlier release and with a later one: set COMITY_THOROUGH=1")
     Released.source = released
     found_under(edition, monkeypatch)
-    with founded_organizations(kind=Released, names=FOUR[:2]) as members:
+    with run_organizations(kind=Released, names=FOUR_MEMBERS[:2]) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()), have_logs=edition >= Edition.FOURTH)
         if edition < max(Edition):
             upgrade_the_rules(list(members.values()))
-        first = members[FOUR[0]]
-        assert first.step("plain/later", "plain/before").outcome == "execute"
+        first = members[FOUR_MEMBERS[0]]
+        assert first.submit_step("plain/later", "plain/before").outcome == "execute"
 
 
 @pytest.mark.parametrize("released", [SECOND], indirect=True)
@@ -259,13 +261,13 @@ def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
 ) -> None:
     Released.source = released
     found_under(Edition.SECOND, monkeypatch)
-    with founded_organizations(kind=Released, names=FOUR[:2]) as members:
+    with run_organizations(kind=Released, names=FOUR_MEMBERS[:2]) as members:
         monkeypatch.undo()
         new, old = members.values()
         new.kill()
-        new.__class__ = Organization
+        new.__class__ = OrganizationProcess
         site = new.home.parent / "site"
-        (site / "policy.toml").write_text(policy({"*/inside": "internal"}))
+        (site / "policy.toml").write_text(build_policy_toml({"*/inside": "internal"}))
         (site / "policy.cedar").write_text(BASE)
         files = (
             "--taxonomy",
@@ -275,23 +277,23 @@ def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
             "--out",
             site / "own",
         )
-        new.comity("coalition", "new", "--name", "own", "--card", new.home / "card.toml", *files)
-        new.comity("coalition", "join", site / "own")
+        new.run_command("coalition", "new", "--name", "own", "--card", new.home / "card.toml", *files)
+        new.run_command("coalition", "join", site / "own")
         new.start()
-        assert new.ready()["ready"]
+        assert new.wait_until_ready()["ready"]
         issue = ("credential", "issue", "--subject", "automation/steps", "--kind", "automation", "--node-key")
         for each, name in ((new, "own"), (new, "study"), (old, "study")):
-            each.comity("node", "status", "--until", "all", "--within", "60", "--coalition", name)
-            each.comity(*issue, "--class", "data-steward", "--coalition", name)
+            each.run_command("node", "status", "--until", "all", "--within", "60", "--coalition", name)
+            each.run_command(*issue, "--class", "data-steward", "--coalition", name)
         for each in (new, old):
-            answer = each.step("plain/shared")
+            answer = each.submit_step("plain/shared")
             assert (answer.outcome, len(answer.votes)) == ("execute", 2)
-            each.make(answer)
-        assert new.step("plain/read", f"{old.member}/plain/shared").outcome == "execute"
-        new.make(new.step("inside"))
+            each.materialize_output(answer)
+        assert new.submit_step("plain/read", f"{old.member}/plain/shared").outcome == "execute"
+        new.materialize_output(new.submit_step("inside"))
         # The old node could not judge a crossing.
         with pytest.raises(NodeError) as told:
-            new.step("plain/crossed", "inside")
+            new.submit_step("plain/crossed", "inside")
         assert "comity coalition upgrade" in told.value.hint
 
 
@@ -300,7 +302,7 @@ def test_members_upgrade_one_by_one_while_they_decide(
 ) -> None:
     Released.source = released
     found_under(Edition.FIRST, monkeypatch)
-    with founded_organizations(kind=Released) as members:
+    with run_organizations(kind=Released) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
         first, *others = members.values()
@@ -318,5 +320,5 @@ def test_members_upgrade_one_by_one_while_they_decide(
 
         # Decisions made with the release are judged again, by the rules of then.
         bundle, roots = first.home.parent / "before.bundle", first.home / "roots.toml"
-        first.comity("lineage", "export", "plain/before", "--out", bundle)
-        assert comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"
+        first.run_command("lineage", "export", "plain/before", "--out", bundle)
+        assert run_comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"

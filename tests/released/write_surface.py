@@ -16,15 +16,15 @@ import trio
 # Behind the modules of the release: only what it lacks is taken from here.
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
-from houses import short_folder
+from in_process_nodes import create_short_temp_dir
 from surface import (
-    api_document,
-    command_surface,
-    documented,
-    json_surface,
-    python_surface,
-    route_surface,
-    written,
+    build_command_surface,
+    build_json_surface,
+    build_python_surface,
+    build_route_surface,
+    fetch_openapi_document,
+    find_documented_names,
+    format_surface,
 )
 
 
@@ -33,10 +33,15 @@ def main() -> None:
     pages = [Path("README.md"), *sorted(Path("docs").rglob("*.md"))]
     # Decision records of older releases tell what was true when they were written.
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages if "adr" not in page.parts)
-    with short_folder() as place:
-        routes = route_surface(trio.run(api_document, place))
-    surface = command_surface() | json_surface() | routes | python_surface(documented(text))
-    sys.stdout.write(written(surface))
+    with create_short_temp_dir() as place:
+        routes = build_route_surface(trio.run(fetch_openapi_document, place))
+    surface = (
+        build_command_surface()
+        | build_json_surface()
+        | routes
+        | build_python_surface(find_documented_names(text))
+    )
+    sys.stdout.write(format_surface(surface))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import pytest
 
 import comity
 import command_line
-from agents import Holder, agent
+from agents import CredentialHolder, create_agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import (
     DiscardRequest,
@@ -33,24 +33,37 @@ from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.bucket import BucketExchange
-from dagster_runs import failure
-from s3_server import bucket, s3_server
-from scripted import copy, files, make
-from sealed_study import CLEAR, EACH_VERSION, RELEASED, SEALED, sealed_study, table
-from studies import IN_STUDY, eventually, founding_in, on, studies
+from dagster_runs import get_step_failure
+from s3_server import create_bucket, run_s3_server
+from script_clinic import read_all_files, run_copy_step, run_source_step
+from sealed_study import (
+    EACH_VERSION,
+    RELEASED,
+    SEALED_POLICY,
+    UNSEALED_POLICY,
+    build_marked_table,
+    create_sealed_study,
+)
+from study_coalitions import (
+    STUDY_POLICY,
+    build_asset_rule,
+    run_study_harness,
+    use_founding_edition,
+    wait_until_truthy,
+)
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 
-WAITS = CLEAR + EACH_VERSION
+WAITS = UNSEALED_POLICY + EACH_VERSION
 
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
-    with studies() as running:
+    with run_study_harness() as running:
         yield running
 
 
@@ -60,7 +73,7 @@ def holding(secret: bytes, *folders: Path) -> list[str]:
     return [
         name
         for folder in folders
-        for name, data in files(folder).items()
+        for name, data in read_all_files(folder).items()
         if any(spelling in data + name.encode() for spelling in spellings)
     ]
 
@@ -71,12 +84,16 @@ def confirming(guess: bytes, *folders: Path) -> list[str]:
 
 def officer_of(member):
     """Runs `comity release` as a new officer."""
-    held = Holder.new(member, "person").issue("--class", "officer", "--action", "approve", "--asset", "*/**")
-    return lambda *words: member.says("release", *words, "--key", held.key, "--credential", held.credential)
+    held = CredentialHolder.create(member, "person").issue_credential(
+        "--class", "officer", "--action", "approve", "--asset", "*/**"
+    )
+    return lambda *words: member.run_for_output(
+        "release", *words, "--key", held.key, "--credential", held.credential
+    )
 
 
 def contents(member, coalition="study"):
-    bodies = map(decode_body, member.records(coalition, "actuation"))
+    bodies = map(decode_body, member.list_records(coalition, "actuation"))
     return [
         (body.asset.partition("/")[2], body) for body in bodies if isinstance(body, MaterializationRecord)
     ]
@@ -84,8 +101,8 @@ def contents(member, coalition="study"):
 
 def seen(study, version: str) -> None:
     """Wait until the institute has the record of a version."""
-    eventually(
-        lambda: version in {record.id.hex() for record in study.institute.records("study", "actuation")}
+    wait_until_truthy(
+        lambda: version in {record.id.hex() for record in study.institute.list_records("study", "actuation")}
     )
 
 
@@ -105,12 +122,12 @@ def killed(monkeypatch, method: str, work, when=lambda *_: True) -> None:
 
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here, form):
-    study = sealed_study(here, WAITS)
+    study = create_sealed_study(here, WAITS)
     north, institute, officer = study.north, study.institute, officer_of(study.north)
-    store, own = study.of(north, format=form)["store"], north.home / f"data/released.{form}"
+    store, own = study.build_step_options(north, format=form)["store"], north.home / f"data/released.{form}"
 
     def partner_reads():
-        with comity.step(inputs=[RELEASED], **study.of(institute)) as step:
+        with comity.step(inputs=[RELEASED], **study.build_step_options(institute)) as step:
             return int(step.read(RELEASED)["days"][0])
 
     versions, guesses, salts = [], [], []
@@ -131,7 +148,7 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
         north.comity(
             "lineage", "export", "released", "--out", here.place / kind, "--format", kind, status=None
         )
-    digest = north.version("released")["digest"]
+    digest = north.get_latest_version("released")["digest"]
     assert digest not in (here.place / "prov").read_text(), "it is not the SHA-256 of a file"
     assert guesses[1] == guesses[2]
     assert len({body.content.digest for _, body in contents(north)}) == len(set(salts)) == 3
@@ -143,7 +160,7 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     # Only `.results` still has the version in the middle.
     officer("approve", "released", "--version", versions[1])
     assert store.copy_approved(north.bridge) == (["released"], [])
-    eventually(institute.bridge.list_partner_assets)
+    wait_until_truthy(institute.bridge.list_partner_assets)
     assert partner_reads() == 35
     copied = study.shared / f"{RELEASED}.{form}"
     assert copied.read_bytes() == guesses[1]
@@ -153,15 +170,17 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     compare = ("verification", "publish", versions[1], "--file")
     assert institute.comity(*compare, copied)["outcome"] == "passed"
     assert north.comity(*compare, own, status=1)["outcome"] == "differs"
-    assert "no salt was found in" in north.says(*compare, shutil.copy(copied, here.place / "alone"), status=2)
+    assert "no salt was found in" in north.run_for_output(
+        *compare, shutil.copy(copied, here.place / "alone"), status=2
+    )
     copied.write_bytes(guesses[0])
     with pytest.raises(comity.ReadRefused, match="does not match the version that"):
         partner_reads()
 
 
 def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch):
-    study = sealed_study(here, WAITS)
-    north, ours, officer = study.north, study.of(study.north), officer_of(study.north)
+    study = create_sealed_study(here, WAITS)
+    north, ours, officer = study.north, study.build_step_options(study.north), officer_of(study.north)
     own, copied = north.home / "data", study.shared / f"{RELEASED}.parquet"
 
     def reads(asset="released"):
@@ -173,69 +192,73 @@ def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch
         assert ours["store"].copy_approved(north.bridge) == (["released"], [])
 
     large = pd.DataFrame({"days": np.random.default_rng(1).random(2_500_000)})
-    make("drafts/large", large, **ours)
-    assert north.version("drafts/large")["salted"]
+    run_source_step("drafts/large", large, **ours)
+    assert north.get_latest_version("drafts/large")["salted"]
     assert len(reads("drafts/large")) == len(large)
     shutil.rmtree(own / "drafts")
 
     killed(monkeypatch, "promote", lambda: study.release(1))
-    assert reads().equals(table(1))
+    assert reads().equals(build_marked_table(1))
     assert not list(own.glob(".next/*.salt"))
-    first, wrong = north.version("released")["actuation"], study.release(2)
+    first, wrong = north.get_latest_version("released")["actuation"], study.release(2)
     north.comity("verification", "publish", wrong, "--failed")
-    eventually(lambda: north.version("released")["actuation"] == first)
-    assert reads().equals(table(1))
+    wait_until_truthy(lambda: north.get_latest_version("released")["actuation"] == first)
+    assert reads().equals(build_marked_table(1))
 
     study.release(3)
     deliver()
-    assert study.pool().equals(table(3))
+    assert study.read_as_institute().equals(build_marked_table(3))
     study.release(4)
     killed(monkeypatch, "write", deliver, lambda path, *_: path == Path(f"{copied}.comity"))
-    assert study.pool().equals(table(4))
+    assert study.read_as_institute().equals(build_marked_table(4))
     assert ours["store"].copy_approved(north.bridge) == (["released"], [])
 
-    before = files(own)
+    before = read_all_files(own)
     salts = {read_sidecar_salt(data) for name, data in before.items() if name.endswith(".comity")}
-    here.change("study", [north, study.institute], SEALED + EACH_VERSION)
+    here.change_policy("study", [north, study.institute], SEALED_POLICY + EACH_VERSION)
     for place in (own, study.shared):
         assert north.comity("key", "seal", place)["problems"] == []
     assert [name for salt in salts for name in holding(salt, own, study.shared)] == []
     assert confirming(before[str(own / "released.parquet")], own, study.shared) == []
-    assert copy("released", "summary", **ours).versions
+    assert run_copy_step("released", "summary", **ours).versions
     north.comity("key", "unseal", own)
-    assert before.items() <= files(own).items()
-    assert reads().equals(table(4))
+    assert before.items() <= read_all_files(own).items()
+    assert reads().equals(build_marked_table(4))
 
 
 def test_a_bucket_gets_the_salt_only_beside_the_plaintext(here):
-    study = sealed_study(here, WAITS)
+    study = create_sealed_study(here, WAITS)
     officer = officer_of(study.north)
-    with s3_server() as options:
-        exchange = BucketExchange(bucket(options, "salted").address, options)
+    with run_s3_server() as options:
+        exchange = BucketExchange(create_bucket(options, "salted").address, options)
         shared = {"exchange": exchange.address, "exchange_options": options}
-        for number, policy in enumerate((None, SEALED + EACH_VERSION)):
+        for number, policy in enumerate((None, SEALED_POLICY + EACH_VERSION)):
             if policy:
-                here.change("study", [study.north, study.institute], policy)
+                here.change_policy("study", [study.north, study.institute], policy)
             study.release(number, **shared)
             officer("approve", "released", "--yes")
-            study.of(study.north, **shared)["store"].copy_approved(study.north.bridge)
+            study.build_step_options(study.north, **shared)["store"].copy_approved(study.north.bridge)
             assert bool(read_sidecar_salt(exchange.read_sidecar(f"{RELEASED}.parquet"))) == (not policy)
-            theirs = study.of(study.institute, **shared)
+            theirs = study.build_step_options(study.institute, **shared)
             with comity.step(inputs=[RELEASED], outputs=["pooled"], **theirs) as step:
-                assert step.read(RELEASED).equals(table(number))
-                step.write("pooled", table())
+                assert step.read(RELEASED).equals(build_marked_table(number))
+                step.write("pooled", build_marked_table())
 
 
 def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, monkeypatch):
-    listed = on(
+    listed = build_asset_rule(
         "summary", '@mode("restrict") @reason("no") @obliges("without_listed(column=name, list=drafts/no)")'
     )
-    study = sealed_study(here, rules=listed)
-    north, ours, own = study.north, study.of(study.north), study.north.home / "data"
+    study = create_sealed_study(here, rules=listed)
+    north, ours, own = study.north, study.build_step_options(study.north), study.north.home / "data"
     study.release(35)
-    make(comity.Asset("drafts/days", partition="2026"), table(), **study.of(north, format="csv"))
+    run_source_step(
+        comity.Asset("drafts/days", partition="2026"),
+        build_marked_table(),
+        **study.build_step_options(north, format="csv"),
+    )
     for _ in range(2):
-        make(comity.Asset("drafts/no", subject="name"), table(), **ours)
+        run_source_step(comity.Asset("drafts/no", subject="name"), build_marked_table(), **ours)
     assert len({body.subjects for name, body in contents(north) if name == "drafts/no"}) == 2
 
     monkeypatch.chdir(here.place)
@@ -244,12 +267,14 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
         'media_type = "text/plain"\n'
     )
     script = 'printf 35 >"$COMITY_OUTPUT_B"'
-    command_line.comity(
+    command_line.run_comity(
         "exec", "--intent", "step.toml", "--home", north.home, "--", "sh", "-c", script, status=0
     )
 
-    assert agent(north).call("make", asset="drafts/names", sql="SELECT name FROM released")["version"]
-    extracts = [data for name, data in files(tmp_path).items() if name.endswith(".parquet")]
+    assert create_agent(north).call_tool("make", asset="drafts/names", sql="SELECT name FROM released")[
+        "version"
+    ]
+    extracts = [data for name, data in read_all_files(tmp_path).items() if name.endswith(".parquet")]
     assert extracts
 
     @dg.op
@@ -258,7 +283,7 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
 
     @dg.op
     def rows(number: int) -> pd.DataFrame:
-        return table(number)
+        return build_marked_table(number)
 
     @dg.graph_asset
     def patients() -> pd.DataFrame:
@@ -271,22 +296,29 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
 
     opened = shutil.copytree(own, tmp_path / "opened")
     north.comity("key", "unseal", opened)
-    plain = [data for name, data in files(opened).items() if name.endswith((".parquet", ".csv", ".txt"))]
+    plain = [
+        data for name, data in read_all_files(opened).items() if name.endswith((".parquet", ".csv", ".txt"))
+    ]
     assert b"35" in plain
     for guess in (*plain, *extracts, pickle.dumps(35)):
         assert confirming(guess, here.place) == []
-    salts = {read_sidecar_salt(data) for name, data in files(opened).items() if name.endswith(".comity")}
+    salts = {
+        read_sidecar_salt(data) for name, data in read_all_files(opened).items() if name.endswith(".comity")
+    }
     assert [name for salt in salts for name in holding(salt, here.place)] == []
     assert all(body.content.salted for _, body in contents(north))
     sealed = (study.shared / f"{RELEASED}.parquet").read_bytes()
     assert sealed.startswith(MAGIC)
-    assert SEALED_FOOTER.unpack(sealed[-SEALED_FOOTER.size :])[0].hex() == north.version("released")["digest"]
+    assert (
+        SEALED_FOOTER.unpack(sealed[-SEALED_FOOTER.size :])[0].hex()
+        == north.get_latest_version("released")["digest"]
+    )
     compared = north.comity("verification", "publish", "drafts/count", "--file", opened / "count.txt")
     assert compared["outcome"] == "passed"
 
 
 def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
-    study = sealed_study(here, WAITS)
+    study = create_sealed_study(here, WAITS)
     north, guess = study.north, b"patients\n35\n"
     answer = north.step("released")
     start = north.bridge.start_output(StartRequest(answer.intent, "released", copies=True)).start
@@ -299,7 +331,7 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     assert confirming(guess, here.place) == []
 
     study.release()
-    made = north.version("released")
+    made = north.get_latest_version("released")
     form = ReadRequest("", "released", made["digest"], made["size"])
     assert north.bridge.verify_input(form).admitted
     assert [cause.code for cause in north.bridge._post("/v1/reads", form, ReadResponse).causes] == [
@@ -314,33 +346,36 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     defs = dg.Definitions([released], resources=resources)
     govern(defs, home=north.home, purpose="study", code_root=Path(__file__).parent)
     run = dg.materialize([released], resources=resources, raise_on_error=False)
-    assert "Make sure that the step returns a table" in str(failure(run, "released"))
+    assert "Make sure that the step returns a table" in str(get_step_failure(run, "released"))
 
 
 def test_a_coalition_of_the_fourth_edition_goes_on_and_salts_after_its_upgrade(here):
-    with founding_in(Edition.FOURTH):
-        study = sealed_study(here, WAITS)
+    with use_founding_edition(Edition.FOURTH):
+        study = create_sealed_study(here, WAITS)
     north, institute, own = study.north, study.institute, study.north.home / "data/released.parquet"
-    here.found("home", [north], CLEAR)
+    here.create_coalition("home", [north], UNSEALED_POLICY)
     study.release()
-    assert north.version("released", "study")["digest"] == hashlib.sha256(own.read_bytes()).hexdigest()
-    shown = " ".join(north.says("release", "show", "released", "--coalition", "study").split())
+    assert (
+        north.get_latest_version("released", "study")["digest"]
+        == hashlib.sha256(own.read_bytes()).hexdigest()
+    )
+    shown = " ".join(north.run_for_output("release", "show", "released", "--coalition", "study").split())
     assert "any member can use it to confirm a guess" in shown
     assert "comity coalition upgrade --coalition study" in shown
 
     draft = here.place / "next.toml"
     assert "salted digest" in " ".join(
-        north.says("coalition", "upgrade", "--coalition", "study", "--out", draft).split()
+        north.run_for_output("coalition", "upgrade", "--coalition", "study", "--out", draft).split()
     )
     institute.comity("coalition", "sign", draft)
     for member in (north, institute):
         member.comity("coalition", "join", draft)
-    assert copy("released", "summary", **study.of(north)).versions
+    assert run_copy_step("released", "summary", **study.build_step_options(north)).versions
 
     # One digest serves all coalitions, so an older one gets the salted digest too.
-    with founding_in(Edition.FOURTH):
-        here.found("older", [north, institute], IN_STUDY)
+    with use_founding_edition(Edition.FOURTH):
+        here.create_coalition("older", [north, institute], STUDY_POLICY)
     study.release(2)
-    twins = [north.version("released", name) for name in ("study", "home", "older")]
+    twins = [north.get_latest_version("released", name) for name in ("study", "home", "older")]
     assert {(twin["digest"], twin["salted"]) for twin in twins} == {(twins[0]["digest"], True)}
     assert confirming(own.read_bytes(), here.place) == []

@@ -12,15 +12,24 @@ import pytest
 
 import comity
 import command_line
-from agents import Holder, agent
+from agents import CredentialHolder, create_agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.files import sealing_in_place
-from dagster_runs import failure
-from scripted import copy, files, make
-from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, in_clear, sealed_study, table
-from studies import INSTITUTE, NORTH, eventually, on, studies
+from dagster_runs import get_step_failure
+from script_clinic import read_all_files, run_copy_step, run_source_step
+from sealed_study import (
+    EACH_VERSION,
+    MARKER,
+    RELEASED,
+    SEALED_POLICY,
+    UNSEALED_POLICY,
+    build_marked_table,
+    create_sealed_study,
+    find_unencrypted_files,
+)
+from study_coalitions import INSTITUTE, NORTH, build_asset_rule, run_study_harness, wait_until_truthy
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -29,7 +38,9 @@ pytestmark = [
 
 AUTOMATION = "automation/dagster"
 SMALL = "".join(
-    on(asset, '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")')
+    build_asset_rule(
+        asset, '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")'
+    )
     for asset in ("drafts/groups", "groups")
 )
 
@@ -37,32 +48,36 @@ SMALL = "".join(
 @pytest.fixture
 def here(tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
-    with studies() as running:
+    with run_study_harness() as running:
         yield running
 
 
 def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
-    study = sealed_study(here, rules=SMALL)
-    north, institute, ours = study.north, study.institute, study.of(study.north)
-    make("patients", table(), **ours)
-    copy("patients", "released", **ours)
-    assert copy("patients", "drafts/groups", **ours).versions[0].rows_withheld == 3
+    study = create_sealed_study(here, rules=SMALL)
+    north, institute, ours = study.north, study.institute, study.build_step_options(study.north)
+    run_source_step("patients", build_marked_table(), **ours)
+    run_copy_step("patients", "released", **ours)
+    assert run_copy_step("patients", "drafts/groups", **ours).versions[0].rows_withheld == 3
     copied = study.shared / f"{RELEASED}.parquet"
     assert copied.read_bytes().startswith(MAGIC)
-    assert in_clear(here.place) == []
+    assert find_unencrypted_files(here.place) == []
 
     with (
         pytest.raises(comity.ReadRefused, match="available only to a governed step"),
-        comity.step(inputs=[RELEASED], **study.of(institute)) as step,
+        comity.step(inputs=[RELEASED], **study.build_step_options(institute)) as step,
     ):
         step.read(RELEASED)
-    assert study.holders() == {(f"{NORTH}/{AUTOMATION}", "write", 1)}
-    assert copy(RELEASED, "groups", **study.of(institute)).versions[0].rows_withheld == 3
-    assert in_clear(here.place) == []
-    assert study.pool().equals(table())
-    assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.holders()
-    assert f"{INSTITUTE}/{AUTOMATION} was given the keys for 1 version under a permit" in north.says(
-        "uses", "released"
+    assert study.list_key_holders() == {(f"{NORTH}/{AUTOMATION}", "write", 1)}
+    assert (
+        run_copy_step(RELEASED, "groups", **study.build_step_options(institute)).versions[0].rows_withheld
+        == 3
+    )
+    assert find_unencrypted_files(here.place) == []
+    assert study.read_as_institute().equals(build_marked_table())
+    assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.list_key_holders()
+    assert (
+        f"{INSTITUTE}/{AUTOMATION} was given the keys for 1 version under a permit"
+        in north.run_for_output("uses", "released")
     )
 
     whole, other = copied.read_bytes(), (north.home / "data/patients.parquet").read_bytes()
@@ -77,7 +92,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     ):
         copied.write_bytes(broken)
         with pytest.raises(comity.ReadRefused):
-            study.pool()
+            study.read_as_institute()
 
     with (
         pytest.raises(comity.StepRefused, match="would write it unencrypted"),
@@ -85,7 +100,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     ):
         pytest.fail("the work has begun")
     with pytest.raises(comity.StepRefused, match="until the sealing secret has been backed up"):
-        make("patients", table(), **study.of(institute))
+        run_source_step("patients", build_marked_table(), **study.build_step_options(institute))
 
 
 TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=value.to_csv()), name="Told")
@@ -93,13 +108,13 @@ TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=va
 
 @pytest.mark.quick
 def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here):
-    study, seen = sealed_study(here), []
+    study, seen = create_sealed_study(here), []
 
     def assets():
         @dg.asset
         def patients(context) -> pd.DataFrame:
             context.add_output_metadata({"preview": MARKER})
-            return table()
+            return build_marked_table()
 
         @dg.op
         def names(patients: pd.DataFrame) -> list[str]:
@@ -124,11 +139,11 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
 
         @dg.asset(key=["drafts", "own"], metadata={"comity/data": str(here.place / "own.csv")})
         def own():
-            return table().to_csv(here.place / "own.csv")
+            return build_marked_table().to_csv(here.place / "own.csv")
 
         @dg.asset(key=["drafts", "typed"], dagster_type=TOLD)
         def typed():
-            return table()
+            return build_marked_table()
 
         return [patients, released, has_rows, text, own, typed]
 
@@ -145,71 +160,71 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
 
     made = run("+released")
     assert (made.success, MARKER in str(made.all_events), seen) == (True, False, [MARKER])
-    assert any(".intermediate" in name for name in files(base))
-    assert (f"{NORTH}/node/n1", "check", 1) in study.holders()
-    assert "only tables can be sealed" in str(failure(run("drafts/text"), "drafts__text"))
-    assert "would write it unencrypted" in str(failure(run("drafts/own"), "drafts__own"))
+    assert any(".intermediate" in name for name in read_all_files(base))
+    assert (f"{NORTH}/node/n1", "check", 1) in study.list_key_holders()
+    assert "only tables can be sealed" in str(get_step_failure(run("drafts/text"), "drafts__text"))
+    assert "would write it unencrypted" in str(get_step_failure(run("drafts/own"), "drafts__own"))
     assert MARKER not in str((checked := run("drafts/typed")).all_events)
-    assert "is sealed, but the type check for" in str(failure(checked, "drafts__typed"))
+    assert "is sealed, but the type check for" in str(get_step_failure(checked, "drafts__typed"))
     assert study.north.comity("key", "seal", base)["problems"] == []
     (base / ".intermediate/older").write_bytes(b"a pickle")
-    assert "unencrypted intermediate op outputs" in study.north.says("key", "seal", base, status=1)
+    assert "unencrypted intermediate op outputs" in study.north.run_for_output("key", "seal", base, status=1)
     pickles = dg.FilesystemIOManager(base_dir=str(here.place / "pickles"))
-    assert "would write it unencrypted" in str(failure(run("patients", manager=pickles), "patients"))
-    assert in_clear(here.place) == []
+    assert "would write it unencrypted" in str(get_step_failure(run("patients", manager=pickles), "patients"))
+    assert find_unencrypted_files(here.place) == []
 
-    assert "the keys for sealed assets" in str(failure(run("released", assets()), "released.names"))
+    assert "the keys for sealed assets" in str(get_step_failure(run("released", assets()), "released.names"))
     with pytest.raises(dg.Failure, match="available only to a governed step"):
         defs.load_asset_value("patients")
 
 
 def test_a_command_and_an_agent_have_plaintext_only_in_memory(here, tmp_path, monkeypatch):
-    study = sealed_study(here)
+    study = create_sealed_study(here)
     north = study.north
-    make("patients", table(), **study.of(north, format="csv"))
+    run_source_step("patients", build_marked_table(), **study.build_step_options(north, format="csv"))
     monkeypatch.chdir(here.place)
     Path("step.toml").write_text(
         f'step = "copy"\n[inputs.a]\nasset = "patients"\nfile = "{north.home}/data/patients.csv"\n'
         f'[outputs.b]\nasset = "released"\nfile = "{north.home}/data/released.csv"\nformat = "csv"\n'
     )
     script = 'cp "$COMITY_INPUT_A" "$COMITY_OUTPUT_B"; echo "$COMITY_INPUT_A" "$COMITY_OUTPUT_B" >seen'
-    command_line.comity(
+    command_line.run_comity(
         "exec", "--intent", "step.toml", "--home", north.home, "--", "sh", "-c", script, status=0
     )
     assert all(Path(each).is_relative_to(tmp_path) for each in Path("seen").read_text().split())
-    assert files(tmp_path) == {}
+    assert read_all_files(tmp_path) == {}
 
-    one = agent(north)
-    assert one.rows("SELECT name FROM released WHERE days = 1") == [(MARKER,)]
-    assert one.call("make", asset="drafts/names", sql="SELECT name FROM released")["version"]
-    assert one.rows('SELECT min(name) FROM "drafts/names"') == [(MARKER,)]
-    assert (f"{NORTH}/{one.name}", "permit", 1) in study.holders()
-    assert in_clear(tmp_path)
-    assert in_clear(here.place) == []
+    one = create_agent(north)
+    assert one.query_rows("SELECT name FROM released WHERE days = 1") == [(MARKER,)]
+    assert one.call_tool("make", asset="drafts/names", sql="SELECT name FROM released")["version"]
+    assert one.query_rows('SELECT min(name) FROM "drafts/names"') == [(MARKER,)]
+    assert (f"{NORTH}/{one.name}", "permit", 1) in study.list_key_holders()
+    assert find_unencrypted_files(tmp_path)
+    assert find_unencrypted_files(here.place) == []
     north.stop()
-    assert files(tmp_path) == {}
+    assert read_all_files(tmp_path) == {}
 
 
 @pytest.mark.quick
 def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
-    study = sealed_study(here, SEALED + EACH_VERSION)
-    north, store = study.north, study.of(study.north)["store"]
-    officer = Holder.new(north, "person").issue(
+    study = create_sealed_study(here, SEALED_POLICY + EACH_VERSION)
+    north, store = study.north, study.build_step_options(study.north)["store"]
+    officer = CredentialHolder.create(north, "person").issue_credential(
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
     own = ("--key", officer.key, "--credential", officer.credential)
     # The second result has the same plaintext, and outlives the first.
     first, _ = study.release(), study.release()
     north.comity("verification", "publish", first, "--failed")
-    assert MARKER in north.says("release", "show", "released", *own)
-    assert (f"{NORTH}/{officer.name}", "look", 1) in study.holders()
+    assert MARKER in north.run_for_output("release", "show", "released", *own)
+    assert (f"{NORTH}/{officer.name}", "look", 1) in study.list_key_holders()
     approval = north.comity("release", "approve", "released", *own, "--yes")
     assert store.copy_approved(north.bridge) == (["released"], [])
-    assert in_clear(here.place) == []
-    assert study.pool().equals(table())
+    assert find_unencrypted_files(here.place) == []
+    assert study.read_as_institute().equals(build_marked_table())
     north.comity("release", "withdraw", *map(str, _records(approval)), *own)
     with pytest.raises(comity.ReadRefused, match="requires approval"):
-        study.pool()
+        study.read_as_institute()
 
 
 def _records(answer):
@@ -217,17 +232,17 @@ def _records(answer):
 
 
 def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, monkeypatch):
-    study = sealed_study(here, CLEAR)
+    study = create_sealed_study(here, UNSEALED_POLICY)
     north, own = study.north, study.north.home.parent / "own"
     ours = {"home": north.home, "store": comity.Files(own, exchange=study.shared, publish=["released"])}
     for number in (1, 2):
-        make("released", table(number), **ours)
-    make("summary", table().drop(columns="name"), **ours)
-    before = files(own)
+        run_source_step("released", build_marked_table(number), **ours)
+    run_source_step("summary", build_marked_table().drop(columns="name"), **ours)
+    before = read_all_files(own)
     assert north.comity("key", "seal", own)["changed"] == 0
-    here.change("study", [north, study.institute], SEALED)
+    here.change_policy("study", [north, study.institute], SEALED_POLICY)
     copy_now = comity.node.client.ReleaseRequest(
-        north.version("released")["actuation"], INSTITUTE, copying=True
+        north.get_latest_version("released")["actuation"], INSTITUTE, copying=True
     )
     assert [each.code for each in north.bridge.check_release(copy_now).causes] == ["copy_not_sealed"]
 
@@ -236,11 +251,11 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
             sealing_in_place.os.path, "samestat", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt)
         )
         sealing_in_place.InPlaceSealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
-    assert files(own) == before
+    assert read_all_files(own) == before
     assert [north.comity("key", "seal", each)["changed"] for each in (own, study.shared, own)] == [2, 1, 0]
-    assert in_clear(here.place) == []
-    assert study.pool().equals(table(2))
-    assert "could read it without a permit" in north.says("key", "unseal", study.shared, status=1)
+    assert find_unencrypted_files(here.place) == []
+    assert study.read_as_institute().equals(build_marked_table(2))
+    assert "could read it without a permit" in north.run_for_output("key", "unseal", study.shared, status=1)
 
     # A cut file holds up no other, and a file that is not the recorded version stays as it is.
     for wrong, problem in (
@@ -255,53 +270,59 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
         shutil.rmtree(other)
 
     north.comity("node", "backup", "--force", "--new-secret", study.backup)
-    make("released", table(3), **ours)
-    assert study.pool().equals(table(3))
+    run_source_step("released", build_marked_table(3), **ours)
+    assert study.read_as_institute().equals(build_marked_table(3))
     north.stop()
     key = (north.home / "keys/organization.pem").replace(here.place / "organization.pem")
     shutil.rmtree(north.home)
-    command_line.comity("node", "restore", study.backup, north.home, "--organization-key", key, status=0)
+    command_line.run_comity("node", "restore", study.backup, north.home, "--organization-key", key, status=0)
     here.start(north)
-    here.until_all(north, "study")
-    eventually(lambda: north.version("released")["generation"] == 3)
-    assert study.pool().equals(table(3))
+    here.wait_until_connected(north, "study")
+    wait_until_truthy(lambda: north.get_latest_version("released")["generation"] == 3)
+    assert study.read_as_institute().equals(build_marked_table(3))
 
     for secret in (north.home / "keys").glob("sealing-*"):
         secret.unlink()
-    assert "Extract keys/sealing-" in north.says("node", "backup", "--force", study.backup, status=2)
+    assert "Extract keys/sealing-" in north.run_for_output(
+        "node", "backup", "--force", study.backup, status=2
+    )
     with pytest.raises(comity.StepRefused, match="missing or corrupted"):
-        make("released", table(4), **ours)
+        run_source_step("released", build_marked_table(4), **ours)
 
     north.stop()
     shutil.rmtree(north.home)
-    assert command_line.comity("key", "unseal", own, "--backup", study.backup, "--json").json["changed"] == 3
-    assert pd.read_parquet(own / "released.parquet").equals(table(3))
-    assert {data for name, data in before.items() if not name.endswith(".comity")} < set(files(own).values())
+    assert (
+        command_line.run_comity("key", "unseal", own, "--backup", study.backup, "--json").json["changed"] == 3
+    )
+    assert pd.read_parquet(own / "released.parquet").equals(build_marked_table(3))
+    assert {data for name, data in before.items() if not name.endswith(".comity")} < set(
+        read_all_files(own).values()
+    )
 
 
 def test_only_sealing_needs_a_new_cryptography(here, monkeypatch):
-    study = sealed_study(here)
+    study = create_sealed_study(here)
     monkeypatch.setitem(sys.modules, "cryptography.cobblestone", None)
-    make("summary", table(), **study.of(study.north))
+    run_source_step("summary", build_marked_table(), **study.build_step_options(study.north))
     with (
         pytest.raises(comity.StepRefused, match="cryptography>=50"),
-        comity.step(outputs=["released"], **study.of(study.north)),
+        comity.step(outputs=["released"], **study.build_step_options(study.north)),
     ):
         pytest.fail("the work has begun")
 
 
 def test_what_a_killed_step_has_staged_replaces_no_version_with_equal_plaintext(here):
-    study = sealed_study(here)
-    ours, staged = study.of(study.north), study.north.home / "data/.next"
-    make("patients", table(), **ours)
+    study = create_sealed_study(here)
+    ours, staged = study.build_step_options(study.north), study.north.home / "data/.next"
+    run_source_step("patients", build_marked_table(), **ours)
     with pytest.raises(KeyboardInterrupt), comity.step(outputs=["patients"], **ours) as step:  # noqa: PT012
-        step.write("patients", table())
-        left = files(staged)
+        step.write("patients", build_marked_table())
+        left = read_all_files(staged)
         raise KeyboardInterrupt
     for name, data in left.items():
         Path(name).write_bytes(data)
     with pytest.raises(KeyboardInterrupt), comity.step(outputs=["patients"], **ours) as step:  # noqa: PT012
-        step.write("patients", table(2))
+        step.write("patients", build_marked_table(2))
         raise KeyboardInterrupt
-    assert copy("patients", "summary", **ours).versions
-    assert not left.keys() & files(staged).keys()
+    assert run_copy_step("patients", "summary", **ours).versions
+    assert not left.keys() & read_all_files(staged).keys()

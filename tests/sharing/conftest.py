@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from studies import studies
+from study_coalitions import run_study_harness
 
 
 @pytest.fixture
 def here():
-    with studies() as running:
+    with run_study_harness() as running:
         yield running

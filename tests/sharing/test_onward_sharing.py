@@ -9,35 +9,51 @@ import pandas as pd
 import pytest
 
 import comity
-import pooling
+import pooling_study
 from comity.node.client.governance_schemas import ReleaseRequest
-from scripted import copy, files, make
-from sealed_study import CLEAR, MARKER, RELEASED, SEALED, table
-from shared_study import shared_study
-from studies import EAST, INSTITUTE, NORTH, SOUTH, backup, eventually, policy, prune, restore
+from script_clinic import read_all_files, run_copy_step, run_source_step
+from sealed_study import MARKER, RELEASED, SEALED_POLICY, UNSEALED_POLICY, build_marked_table
+from shared_study import create_shared_study
+from study_coalitions import (
+    EAST,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    back_up_node,
+    build_policy_toml,
+    prune_decisions,
+    restore_node,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow_file
 
 FORWARDED = f"{INSTITUTE}/released"
 
 
-def start(here, text=CLEAR, *others, **options):
+def start(here, text=UNSEALED_POLICY, *others, **options):
     south = here.member(SOUTH)
-    study = shared_study(here, text, "", south, *others, **options)
+    study = create_shared_study(here, text, "", south, *others, **options)
     study.institute.comity("share", "released")
     return study, south
 
 
 def forward(study, **options):
     """Copy the clinic's table into the institute's export, through an intermediate table."""
-    copy(RELEASED, "staging", **study.of(study.institute, **options))
-    return copy("staging", "released", **study.of(study.institute, **options)).versions[0].record
+    run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute, **options))
+    return (
+        run_copy_step("staging", "released", **study.build_step_options(study.institute, **options))
+        .versions[0]
+        .record
+    )
 
 
 def try_read(study, member, asset=FORWARDED):
     """Return an empty string if the member gets the rows, or else the error."""
     try:
-        copy(asset, "released" if member.name != NORTH else "returned", **study.of(member))
+        run_copy_step(
+            asset, "released" if member.name != NORTH else "returned", **study.build_step_options(member)
+        )
     except comity.ReadRefused as error:
         return str(error)
     return ""
@@ -51,14 +67,14 @@ def list_obstacles(study, version, member=SOUTH):
 
 
 @pytest.mark.parametrize(
-    "text", [pytest.param(CLEAR, marks=pytest.mark.quick), SEALED], ids=["clear", "sealed"]
+    "text", [pytest.param(UNSEALED_POLICY, marks=pytest.mark.quick), SEALED_POLICY], ids=["clear", "sealed"]
 )
 def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here, monkeypatch, text):
     # The list must arrive with the rows, and not only with the next poll.
     monkeypatch.setattr("comity.node.api.partner_terms.POLL_INTERVAL_S", 3_600)
     study, south = start(here, text)
-    for member in (study.north, study.institute, south) if text == SEALED else ():
-        backup(member)
+    for member in (study.north, study.institute, south) if text == SEALED_POLICY else ():
+        back_up_node(member)
     study.release()
     version = forward(study)
     (command,) = re.findall(r"`comity (release approve .*?)`", try_read(study, south))
@@ -68,11 +84,11 @@ def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here,
     assert (waiting["to"], waiting["state"], waiting["who"]) == (SOUTH, "waiting", [NORTH])
 
     study.north.comity(*shlex.split(command))
-    eventually(lambda: not list_obstacles(study, version))
+    wait_until_truthy(lambda: not list_obstacles(study, version))
     assert try_read(study, south) == ""
-    (delivery,) = eventually(lambda: study.north.comity("uses", "released")["onward"])
+    (delivery,) = wait_until_truthy(lambda: study.north.comity("uses", "released")["onward"])
     assert (delivery["asset"], delivery["to"], delivery["versions"]) == (FORWARDED, SOUTH, 1)
-    assert f"{INSTITUTE} forwarded derived data to {SOUTH}" in study.north.says("uses", "released")
+    assert f"{INSTITUTE} forwarded derived data to {SOUTH}" in study.north.run_for_output("uses", "released")
 
 
 @pytest.mark.parametrize("waived", ["staging", "released"])
@@ -80,7 +96,7 @@ def test_waiver_lifts_the_restriction(here, waived):
     study, south = start(here)
     study.release()
     study.north.comity("waive", "--asset", f"{INSTITUTE}/{waived}")
-    eventually(lambda: study.institute.comity("transition", "list"))
+    wait_until_truthy(lambda: study.institute.comity("transition", "list"))
     forward(study)
     assert try_read(study, south) == ""
 
@@ -104,11 +120,11 @@ def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(here):
     study, south = start(here)
     study.release()
     forward(study)
-    make("released", table(), **study.of(study.institute))
+    run_source_step("released", build_marked_table(), **study.build_step_options(study.institute))
     assert try_read(study, south) == ""
     study.north.comity("share", "summary")
-    copy("released", "summary", **study.of(study.north))
-    copy(f"{NORTH}/summary", "released", **study.of(study.institute))
+    run_copy_step("released", "summary", **study.build_step_options(study.north))
+    run_copy_step(f"{NORTH}/summary", "released", **study.build_step_options(study.institute))
     assert try_read(study, south) == ""
 
 
@@ -119,7 +135,7 @@ def test_share_from_an_earlier_release_is_unchanged(here):
     )
     here.restart(study.north)
     for member in (study.north, study.institute, south):
-        here.until_all(member, "study")
+        here.wait_until_connected(member, "study")
     study.release()
     forward(study)
     assert try_read(study, south) == ""
@@ -127,11 +143,11 @@ def test_share_from_an_earlier_release_is_unchanged(here):
 
 def test_approval_for_one_member_does_not_let_it_forward_again(here):
     east = here.member(EAST)
-    study, south = start(here, CLEAR, east)
+    study, south = start(here, UNSEALED_POLICY, east)
     study.release()
     version = forward(study)
     study.north.comity("release", "approve", FORWARDED, "--to", SOUTH)
-    eventually(lambda: not list_obstacles(study, version))
+    wait_until_truthy(lambda: not list_obstacles(study, version))
     south.comity("share", "released")
     south.bridge.list_partner_assets()
     assert try_read(study, south) == ""
@@ -141,10 +157,14 @@ def test_approval_for_one_member_does_not_let_it_forward_again(here):
 def test_common_exchange_gets_no_copy(here, tmp_path):
     study, _ = start(here)
     study.release()
-    copy(RELEASED, "staging", **study.of(study.institute))
+    run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
     store = comity.Files(study.institute.home / "data", exchange=tmp_path / "exchange", publish=["released"])
-    version = copy("staging", "released", **study.of(study.institute, store=store)).versions[0].record
-    assert not [name for name, data in files(tmp_path).items() if MARKER.encode() in data]
+    version = (
+        run_copy_step("staging", "released", **study.build_step_options(study.institute, store=store))
+        .versions[0]
+        .record
+    )
+    assert not [name for name, data in read_all_files(tmp_path).items() if MARKER.encode() in data]
     assert f"--to {SOUTH}" in list_obstacles(study, version, "*")[0]
 
 
@@ -153,33 +173,42 @@ def test_rows_appended_by_an_earlier_run_stay_restricted(here):
     study.release()
     batches = []
     history = comity.Asset(
-        "history", save=batches.append, load=lambda: pd.concat(batches or [table()[:0]], ignore_index=True)
+        "history",
+        save=batches.append,
+        load=lambda: pd.concat(batches or [build_marked_table()[:0]], ignore_index=True),
     )
-    copy(RELEASED, history, **study.of(study.institute))
-    make(history, table(2), **study.of(study.institute))
-    copy(history, "released", **study.of(study.institute))
+    run_copy_step(RELEASED, history, **study.build_step_options(study.institute))
+    run_source_step(history, build_marked_table(2), **study.build_step_options(study.institute))
+    run_copy_step(history, "released", **study.build_step_options(study.institute))
     assert f"{NORTH} must first run" in try_read(study, south)
 
 
 def test_excluded_member_gets_no_pooled_answer(here):
-    study, south = start(here, CLEAR + pooling.TERMS.format("visits"))
-    study.release(pooling.visits(cardiology=40))
-    copy(RELEASED, "staging", **study.of(study.institute))
-    pooling.offer(study.institute, south, "visits", study.institute.home / "data/staging.parquet")
-    response = south.says("pool", pooling.TOTAL.format("visits"), "--wait", 1, status=None)
+    study, south = start(here, UNSEALED_POLICY + pooling_study.TERMS.format("visits"))
+    study.release(pooling_study.build_visits_table(cardiology=40))
+    run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
+    pooling_study.offer_table(study.institute, south, "visits", study.institute.home / "data/staging.parquet")
+    response = south.run_for_output(
+        "pool", pooling_study.TOTAL_SQL.format("visits"), "--wait", 1, status=None
+    )
     (question,) = re.findall(r"Query (\w+) has no result", response)
-    eventually(
-        lambda: f"{NORTH} must first run" in study.institute.says("offer", "--show", question, status=None)
+    wait_until_truthy(
+        lambda: (
+            f"{NORTH} must first run"
+            in study.institute.run_for_output("offer", "--show", question, status=None)
+        )
     )
 
 
 def test_member_of_another_coalition_is_excluded_and_learns_no_owner(here):
-    study, east = shared_study(here), here.member(EAST)
-    other = here.found(
-        "other", [study.institute, east], policy({f"{INSTITUTE}/released": "health", f"{EAST}/**": "health"})
+    study, east = create_shared_study(here), here.member(EAST)
+    other = here.create_coalition(
+        "other",
+        [study.institute, east],
+        build_policy_toml({f"{INSTITUTE}/released": "health", f"{EAST}/**": "health"}),
     )
     study.north.comity("transition", "publish", "--type", "cross", "--to", other, "--asset", FORWARDED)
-    eventually(lambda: study.institute.comity("transition", "list", "--coalition", "study"))
+    wait_until_truthy(lambda: study.institute.comity("transition", "list", "--coalition", "study"))
     study.institute.comity("share", "released", "--to", EAST)
     study.release()
     version = forward(study)
@@ -195,7 +224,7 @@ def test_restriction_survives_pruning_and_a_restart_while_the_owner_is_offline(h
         study.release(number)
         version = forward(study)
     study.north.stop()
-    prune(here, study.institute)
+    prune_decisions(here, study.institute)
     assert f"{NORTH} must first run" in list_obstacles(study, version)[0]
 
 
@@ -205,36 +234,36 @@ def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
     study.north.comity("share", "released")
     study.release()
     version = forward(study)
-    saved = backup(study.institute)
+    saved = back_up_node(study.institute)
     study.north.comity("share", "released", "--stop", "--to", SOUTH)
     study.north.stop()
     if loss == "restore":
-        restore(here, study.institute, saved)
+        restore_node(here, study.institute, saved)
     else:
         study.institute.stop()
         (study.institute.home / "partner-shares.json").write_text("{")
         here.start(study.institute)
     assert "this node lost that owner's recipient lists" in list_obstacles(study, version)[0]
     here.start(study.north)
-    eventually(lambda: "must first run" in list_obstacles(study, version)[0])
+    wait_until_truthy(lambda: "must first run" in list_obstacles(study, version)[0])
 
 
 def test_owners_unconfirmed_restore_does_not_lift_the_restriction(here):
     study, _ = start(here, shares=False)
     study.north.comity("share", "released")
     study.release()
-    saved = backup(study.north)
+    saved = back_up_node(study.north)
     study.north.comity("share", "released", "--stop", "--to", SOUTH)
     version = forward(study)
-    restore(here, study.north, saved)
+    restore_node(here, study.north, saved)
     for member in (study.north, study.institute):
-        here.until_all(member, "study")
+        here.wait_until_connected(member, "study")
     study.institute.bridge.list_partner_assets()
     assert list_obstacles(study, version)
 
 
 def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
-    study = shared_study(here, shares=False)
+    study = create_shared_study(here, shares=False)
     study.institute.bridge.list_partner_assets()
     note = study.institute.home / "partner-shares.json"
     note.unlink()
@@ -247,17 +276,17 @@ def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
 
 def test_terms_arrive_in_pages(here, monkeypatch):
     monkeypatch.setattr("comity.node.core.share_listing.PARTITIONING_BYTES_MAX", 1)
-    study = shared_study(here)
+    study = create_shared_study(here)
     for name in "abc":
         study.north.comity("share", name)
     study.institute.bridge.list_partner_assets()
-    assert study.institute.says("share").count("is shared with you") == 4
+    assert study.institute.run_for_output("share").count("is shared with you") == 4
 
 
 def test_wide_table_is_abbreviated(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(pd.DataFrame({f"c{number}": [1] for number in range(200)}))
-    assert "c19 and 180 more" in study.north.says("share")
+    assert "c19 and 180 more" in study.north.run_for_output("share")
     assert len(study.north.comity("share")[0]["columns"]) == 200
 
 
@@ -266,5 +295,5 @@ def test_wide_table_is_abbreviated(here):
 )
 def test_share_warns_about_older_recipients(here, monkeypatch, release, warning):
     monkeypatch.setattr("comity.node.core.feed_cursors.__version__", release)
-    study = shared_study(here)
-    assert eventually(lambda: warning in study.north.says("share"))
+    study = create_shared_study(here)
+    assert wait_until_truthy(lambda: warning in study.north.run_for_output("share"))

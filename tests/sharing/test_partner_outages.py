@@ -8,10 +8,10 @@ import pytest
 
 from comity.dagster_bridge import govern, partner_assets
 from comity.node.client import CheckRequest
-from dagster_runs import failure
-from sealed_study import CLEAR, RELEASED, table
-from shared_study import shared_study
-from studies import EAST, NORTH, SOUTH, eventually
+from dagster_runs import get_step_failure
+from sealed_study import RELEASED, UNSEALED_POLICY, build_marked_table
+from shared_study import create_shared_study
+from study_coalitions import EAST, NORTH, SOUTH, wait_until_truthy
 
 pytestmark = pytest.mark.slow_file
 
@@ -30,7 +30,7 @@ def run_project(study):
 
     @dg.asset
     def payroll() -> pd.DataFrame:
-        return table()
+        return build_marked_table()
 
     home = study.institute.home
     project = dg.Definitions(assets=[*load_uncached(study), pooled, payroll])
@@ -38,16 +38,16 @@ def run_project(study):
     dg.Definitions.validate_loadable(definitions)
     result = definitions.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
     assert result.is_node_success("payroll")
-    return failure(result, "pooled")[0]
+    return get_step_failure(result, "pooled")[0]
 
 
 def wait_until_unavailable(study):
-    return eventually(lambda: load_uncached(study)[0].metadata.get("comity/unavailable"))
+    return wait_until_truthy(lambda: load_uncached(study)[0].metadata.get("comity/unavailable"))
 
 
 @pytest.mark.quick
 def test_failed_check(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.north.bridge.record_check(CheckRequest("released", study.release(), "positive", passed=False))
     assert "observation_failed" in wait_until_unavailable(study)
     assert "positive" in run_project(study)
@@ -55,25 +55,25 @@ def test_failed_check(here):
 
 
 def test_invalidation(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.north.comity("invalidate", study.release(), "--check", "wrong")
     assert wait_until_unavailable(study)
     assert "quarantine" in run_project(study)
 
 
 def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release()
-    eventually(lambda: f"{RELEASED} is shared with you" in study.institute.says("share"))
+    wait_until_truthy(lambda: f"{RELEASED} is shared with you" in study.institute.run_for_output("share"))
     study.north.comity("share", "released", "--stop")
     assert "stopped sharing" in wait_until_unavailable(study)
     assert "stopped sharing" in caplog.text
-    assert f"{RELEASED} is no longer shared with you" in study.institute.says("share")
+    assert f"{RELEASED} is no longer shared with you" in study.institute.run_for_output("share")
     assert "does not share" in run_project(study)
 
 
 def test_asset_that_was_never_listed_gets_a_stand_in(here, caplog):
-    assert "materialize the asset in a governed step" in run_project(shared_study(here))
+    assert "materialize the asset in a governed step" in run_project(create_shared_study(here))
     assert f"placeholder for {RELEASED}" in caplog.text
 
 
@@ -87,7 +87,7 @@ def test_stand_in_yields_to_an_asset_that_is_merged_in_later(tmp_path):
 
 def test_outage_and_dismissal(here):
     others = [here.member(SOUTH), here.member(EAST)]
-    study, draft = shared_study(here, CLEAR, "", *others), here.place / "next.toml"
+    study, draft = create_shared_study(here, UNSEALED_POLICY, "", *others), here.place / "next.toml"
     study.release()
     load_uncached(study)
     study.north.stop()

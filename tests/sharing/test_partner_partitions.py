@@ -14,9 +14,9 @@ import comity
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
 from comity.dagster_bridge.introspection.partitionings import build_partitions_definition, to_partitioning
 from comity.protocol.exchange.frames import SharesFrame, ShareTerms, decode_response, encode_frame
-from dagster_runs import failure, materialize
-from shared_study import shared_study
-from studies import NORTH, studies
+from dagster_runs import get_step_failure, materialize
+from shared_study import create_shared_study
+from study_coalitions import NORTH, run_study_harness
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -49,8 +49,8 @@ _NUMBERS = count()
 
 @pytest.fixture(scope="module")
 def study():
-    with studies() as here:
-        running = shared_study(here, shares=False)
+    with run_study_harness() as here:
+        running = create_shared_study(here, shares=False)
         for name, definition in SOURCES.items():
             write(running, name, definition, definition.get_partition_keys())
         yield running
@@ -97,7 +97,11 @@ def run(definitions, key, instance=None):
     """Return the partitions that the reader loaded, or the text of its failure."""
     job = definitions.resolve_implicit_global_asset_job_def()
     result = job.execute_in_process(partition_key=key, instance=instance, raise_on_error=False)
-    return sorted(result.output_for_node("total").key) if result.success else failure(result, "total")[0]
+    return (
+        sorted(result.output_for_node("total").key)
+        if result.success
+        else get_step_failure(result, "total")[0]
+    )
 
 
 class KeyLoader(dg.IOManager):
@@ -259,13 +263,13 @@ def test_reader_can_declare_an_unknown_partitioning(study):
 
 def test_truncated_listing_is_not_read_as_all_partitions(here, monkeypatch):
     monkeypatch.setattr("comity.node.derived_state.published_assets.PARTNER_SLOTS_MAX", 1)
-    study = shared_study(here, shares=False)
+    study = create_shared_study(here, shares=False)
     reader = define_reader(write_by_script(study, ["a", "b"]), None)
     assert "only 1 of them could be listed" in run(define_project(study, reader), None)
 
 
 def test_partitioning_is_stored_by_the_reader_and_follows_the_writer(here):
-    study = shared_study(here, shares=False)
+    study = create_shared_study(here, shares=False)
     write(study, "released", DAILY, ["2024-02-01", "2024-02-02"])
     study.north.comity("share", "released", "--stop")
     study.north.comity("share", "released")
@@ -275,6 +279,6 @@ def test_partitioning_is_stored_by_the_reader_and_follows_the_writer(here):
     assert [spec.partitions_def for spec in partner_assets(study.institute.home)] == [DAILY]
     here.start(study.north)
     for member in (study.north, study.institute):
-        here.until_all(member, "study")
+        here.wait_until_connected(member, "study")
     study.release()
     assert [spec.partitions_def for spec in partner_assets(study.institute.home)] == [None]

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import comity
-from agents import configure
+from agents import update_node_config
 from comity.node.client import NodeError, share_client
 from comity.node.client.share_schemas import FetchRangeRequest
 from comity.node.core.service import CoalitionService
@@ -19,12 +19,21 @@ from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.exchange.file_ranges import FileRangeRequest
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.lifecycle import fetching
-from moved_clock import MovedClock
-from ports import free_ports
-from scripted import files, make
-from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, table
-from shared_study import large_table, shared_study
-from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore
+from ports import find_free_ports
+from script_clinic import read_all_files, run_source_step
+from sealed_study import EACH_VERSION, MARKER, RELEASED, SEALED_POLICY, UNSEALED_POLICY, build_marked_table
+from shared_study import build_large_table, create_shared_study
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow_file
 
@@ -36,7 +45,9 @@ def refusal(work, *arguments, **options) -> comity.StepError:
 
 
 def given(study) -> list[ShareRelease]:
-    return [body for body in map(decode_body, study.north.records("study", "share_release")) if body.files]
+    return [
+        body for body in map(decode_body, study.north.list_records("study", "share_release")) if body.files
+    ]
 
 
 def after_ranges(monkeypatch, count, act):
@@ -54,31 +65,31 @@ def after_ranges(monkeypatch, count, act):
 
 @pytest.mark.quick
 def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
-    study = shared_study(here, shares=False)
+    study = create_shared_study(here, shares=False)
     study.release(1)
     error = refusal(study.read)
     assert (error.codes, error.retryable) == (["asset_not_shared"], False)
 
-    text = study.north.says("share", "released")
+    text = study.north.run_for_output("share", "released")
     assert "Exported columns: name, days, and any columns added later" in text
     assert "starts with the next version" in text
     assert refusal(study.read).codes == ["shared_file_missing"]
     assert given(study) == []
 
     version = study.release(2)
-    assert study.read().equals(table(2))
+    assert study.read().equals(build_marked_table(2))
     ((recipient,),) = (share["recipients"] for share in study.north.comity("share"))
     assert (recipient["member"], recipient["fetched"], recipient["missing"]) == (INSTITUTE, version, [])
-    eventually(lambda: study.institute.comity("uses", RELEASED)["copies"])
-    assert "last fetched version 2" in study.north.says("share")
+    wait_until_truthy(lambda: study.institute.comity("uses", RELEASED)["copies"])
+    assert "last fetched version 2" in study.north.run_for_output("share")
     assert not [
         name
-        for name, data in files(study.institute.home).items()
+        for name, data in read_all_files(study.institute.home).items()
         if MARKER.encode() in data and "/data/" not in name
     ]
 
-    assert "no longer shared" in study.north.says("share", "released", "--stop")
-    assert study.kept() == []
+    assert "no longer shared" in study.north.run_for_output("share", "released", "--stop")
+    assert study.list_shared_generations() == []
     assert refusal(study.read).codes == ["asset_not_shared"]
     here.restart(study.north)
     assert study.north.comity("share") == []
@@ -86,16 +97,16 @@ def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
 
 def test_an_own_asset_whose_name_looks_like_a_partners_is_not_waited_for(here, tmp_path):
     north = here.member(NORTH)
-    here.found("home", [north], policy({"*/**": "internal"}))
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
     place = {"home": north.home, "store": tmp_path}
-    make(f"{NORTH}/v2.0/orders", **place)
+    run_source_step(f"{NORTH}/v2.0/orders", **place)
     error = refusal(comity.step(inputs=["v2.0/orders"], outputs=["next"], wait_max_s=1, **place).__enter__)
     assert f"Refer to it with your own domain: {NORTH}/v2.0/orders" in str(error)
     assert not error.retryable
 
 
 def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
-    north = shared_study(here, policy({"*/released": "health"}), shares=False).north
+    north = create_shared_study(here, build_policy_toml({"*/released": "health"}), shares=False).north
     for words, told in (
         (("released", "--to", SOUTH), "not a partner"),
         (("released", "--to", NORTH), "not a partner"),
@@ -103,14 +114,14 @@ def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
         (("*",), "pattern"),
         ((f"{INSTITUTE}/released",), "Only the member that writes an asset"),
     ):
-        assert told in north.says("share", *words, status=2)
-    assert "not shared with anyone" in north.says("share", "released", "--stop", status=1)
+        assert told in north.run_for_output("share", *words, status=2)
+    assert "not shared with anyone" in north.run_for_output("share", "released", "--stop", status=1)
     assert north.comity("share") == []
 
 
 def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeypatch):
     south = here.member(SOUTH)
-    study = shared_study(here, CLEAR, "", south)
+    study = create_shared_study(here, UNSEALED_POLICY, "", south)
     study.north.comity("share", "drafts/other")
     version, other = study.release(), study.release(asset="drafts/other")
     assert refusal(study.read, south).codes == ["asset_not_shared"]
@@ -119,7 +130,7 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
     ]
 
     with pytest.raises(comity.ReadRefused, match="requires a permit"):
-        comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
+        comity.step(inputs=[RELEASED], **study.build_step_options(study.institute)).__enter__()
     permitted = study.institute.step("pooled", RELEASED)
     with pytest.raises(NodeError, match="does not list the requested version"):
         share_client.fetch_file_range(
@@ -127,7 +138,7 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
         )
 
     # Another member's node names the institute's permit.
-    own, request = south.step("pooled", RELEASED), fetches.build_file_request
+    own, request = south.submit_step("pooled", RELEASED), fetches.build_file_request
     study.north.comity("share", "released", "--to", SOUTH)
     share_client.fetch_file_range(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:
@@ -141,7 +152,7 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
 
 
 def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatch):
-    study, rows = shared_study(here), large_table(9)
+    study, rows = create_shared_study(here), build_large_table(9)
     study.release(rows)
     for _ in range(2):
         assert study.read().equals(rows)
@@ -153,7 +164,7 @@ def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatc
 
 
 def test_a_changed_file_is_not_parsed(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(1)
     study.release(2)
     first, second = sorted(path for path in (study.north.home / "shared").rglob("*") if path.is_file())
@@ -164,17 +175,17 @@ def test_a_changed_file_is_not_parsed(here):
 
 
 def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     versions = [study.release(number) for number in range(1, 5)]
-    assert study.kept() == ["3", "4"]
+    assert study.list_shared_generations() == ["3", "4"]
     study.north.comity("invalidate", versions[3], "--check", "wrong")
-    eventually(lambda: study.kept() == ["3"])
-    eventually(lambda: study.institute.bridge.list_partner_assets()[0].actuation == versions[2])
-    assert study.read().equals(table(3))
+    wait_until_truthy(lambda: study.list_shared_generations() == ["3"])
+    wait_until_truthy(lambda: study.institute.bridge.list_partner_assets()[0].actuation == versions[2])
+    assert study.read().equals(build_marked_table(3))
 
 
 def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(here, monkeypatch):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(1)
     listed, calls = share_client.list_partner_files, []
 
@@ -184,12 +195,12 @@ def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(her
         return listed(*arguments)
 
     monkeypatch.setattr(share_client, "list_partner_files", late)
-    assert study.read().equals(table(3))
+    assert study.read().equals(build_marked_table(3))
     assert study.institute.reader().get_lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
 
 
 def test_a_transfer_outlasts_its_permit(here, monkeypatch):
-    study, rows, clock = shared_study(here), large_table(7), MovedClock(monkeypatch)
+    study, rows, clock = create_shared_study(here), build_large_table(7), ShiftedClock(monkeypatch)
     study.release(rows)
     after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
     assert study.read().equals(rows)
@@ -197,7 +208,7 @@ def test_a_transfer_outlasts_its_permit(here, monkeypatch):
 
 
 def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(here, monkeypatch, caplog):
-    study, rows = shared_study(here), large_table(9)
+    study, rows = create_shared_study(here), build_large_table(9)
     study.release(rows)
     monkeypatch.setattr(fetching, "PROGRESS_EVERY_S", 0.0)
     after_ranges(monkeypatch, 2, lambda: here.restart(study.north))
@@ -207,8 +218,8 @@ def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(her
 
 
 def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, monkeypatch):
-    study = shared_study(here)
-    study.release(large_table(9))
+    study = create_shared_study(here)
+    study.release(build_large_table(9))
     with monkeypatch.context() as patch:
         after_ranges(patch, 1, study.north.stop)
         error = refusal(study.read, wait_max_s=1)
@@ -216,7 +227,7 @@ def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, mo
     assert not (study.institute.home / "data/pooled.parquet").exists()
 
     here.start(study.north)
-    here.until_all(study.institute, "study")
+    here.wait_until_connected(study.institute, "study")
     listed = share_client.list_partner_files
     monkeypatch.setattr(
         share_client, "list_partner_files", lambda *given: (study.north.stop(), listed(*given))[1]
@@ -227,25 +238,27 @@ def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, mo
 
 @pytest.mark.parametrize("store", ["data", "data/own.duckdb", "saved"])
 def test_a_full_quota_leaves_the_version_before(here, store):
-    study = shared_study(here, shares_bytes_max=3_000_000)
+    study = create_shared_study(here, shares_bytes_max=3_000_000)
     saved, options = [], {"store": study.north.home / store}
     if store == "saved":
         asset = comity.Asset("released", load=lambda: saved[-1], save=saved.append, write_mode="overwrite")
         options = {"asset": asset}
     study.release(1, **options)
-    error = refusal(study.release, large_table(5), **options)
+    error = refusal(study.release, build_large_table(5), **options)
     assert (error.codes, error.retryable) == (["shares_full"], False)
     assert "shares_bytes_max" in str(error)
-    assert (study.kept(), len(saved) <= 1) == (["1"], True)
-    assert study.read().equals(table(1))
-    study.release(large_table(2.5), **options)
-    assert study.read().equals(large_table(2.5))
+    assert (study.list_shared_generations(), len(saved) <= 1) == (["1"], True)
+    assert study.read().equals(build_marked_table(1))
+    study.release(build_large_table(2.5), **options)
+    assert study.read().equals(build_large_table(2.5))
 
 
 def test_each_store_gives_the_permitted_table(here):
-    study = shared_study(
+    study = create_shared_study(
         here,
-        rules=on("released", '@mode("restrict") @reason("low") @obliges("min_count(column=days, least=3)")'),
+        rules=build_asset_rule(
+            "released", '@mode("restrict") @reason("low") @obliges("min_count(column=days, least=3)")'
+        ),
     )
     own = study.north.home
     for store in (comity.Files(own / "data/csv", format="csv"), own / "data/own.duckdb"):
@@ -254,68 +267,71 @@ def test_each_store_gives_the_permitted_table(here):
 
 
 def test_a_large_table_of_duckdb_travels(here):
-    study, rows = shared_study(here), large_table(70)
+    study, rows = create_shared_study(here), build_large_table(70)
     study.release(rows, store=study.north.home / "data/own.duckdb")
     assert study.read().equals(rows)
 
 
 def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
-    study, saved = shared_study(here), []
+    study, saved = create_shared_study(here), []
     asset = comity.Asset("released", load=lambda: pd.concat(saved, ignore_index=True), save=saved.append)
     study.release(1, asset)
-    assert study.read().equals(table(1))
+    assert study.read().equals(build_marked_table(1))
     study.release(2, asset)
     assert "add a downstream asset that reads the data and returns it as a table" in caplog.text
-    assert "add a downstream asset that reads the data and returns it as a table" in study.north.says("share")
-    assert study.kept() == ["1"]
+    assert (
+        "add a downstream asset that reads the data and returns it as a table"
+        in study.north.run_for_output("share")
+    )
+    assert study.list_shared_generations() == ["1"]
     assert refusal(study.read).codes == ["shared_file_missing"]
 
 
 def test_many_partitions_come_in_few_requests(here, monkeypatch):
-    study, keys = shared_study(here), [f"p{number:02}" for number in range(40)]
+    study, keys = create_shared_study(here), [f"p{number:02}" for number in range(40)]
     outputs = [comity.Asset("released", partition=key) for key in keys]
-    with comity.step(outputs=outputs, **study.of(study.north)) as step:
+    with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
         for number, key in enumerate(keys):
-            step.write("released", table(number), partition=key)
+            step.write("released", build_marked_table(number), partition=key)
     ask, requests = CoalitionService.send_file_request, []
     monkeypatch.setattr(
         CoalitionService, "send_file_request", lambda *given: (requests.append(1), ask(*given))[1]
     )
-    with study.reading(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
+    with study.open_reading_step(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
         assert list(step.read(RELEASED).days[::3]) == list(reversed(range(40)))
-        step.write("pooled", table())
+        step.write("pooled", build_marked_table())
     assert len(requests) <= 2
     assert len(study.institute.bridge.list_partner_assets()) == 40
 
 
 def test_a_preview_is_not_shared(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(1)
     study.north.comity("preview", "start", "pr-1", "--class", "data-steward")
     study.release(2, credential="preview/pr-1")
-    assert study.kept() == ["1"]
-    assert study.read().equals(table(1))
+    assert study.list_shared_generations() == ["1"]
+    assert study.read().equals(build_marked_table(1))
 
 
 def test_a_release_and_its_approval_decide(here, caplog):
     release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
-    study = shared_study(here, CLEAR + release)
-    assert "requires approval from an officer" in study.north.says("share")
+    study = create_shared_study(here, UNSEALED_POLICY + release)
+    assert "requires approval from an officer" in study.north.run_for_output("share")
     study.release()
     assert "requires approval from an officer" in caplog.text
-    assert "requires approval from an officer" in study.north.says("why", "released")
+    assert "requires approval from an officer" in study.north.run_for_output("why", "released")
     error = refusal(study.read)
     assert (error.codes, given(study)) == (["fetch_refused"], [])
-    study.officer()("approve", "released", "--to", INSTITUTE, "--yes")
-    assert "Missing" not in study.north.says("share")
-    assert study.read().equals(table())
+    study.create_release_officer()("approve", "released", "--to", INSTITUTE, "--yes")
+    assert "Missing" not in study.north.run_for_output("share")
+    assert study.read().equals(build_marked_table())
 
 
-@pytest.mark.parametrize("text", [CLEAR, SEALED], ids=["clear", "sealed"])
+@pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
 def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
-    study = shared_study(here, text + EACH_VERSION)
-    backup(study.north)
-    officer = study.officer()
+    study = create_shared_study(here, text + EACH_VERSION)
+    back_up_node(study.north)
+    officer = study.create_release_officer()
 
     def readable():
         return [row.generation for row in study.institute.bridge.list_partner_assets()]
@@ -323,45 +339,45 @@ def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
     study.release(1)
     assert (readable(), given(study)) == ([], [])
     officer("approve", "released", "--yes")
-    eventually(lambda: readable() == [1])
+    wait_until_truthy(lambda: readable() == [1])
     for number in (2, 3, 4):
         study.release(number)
-    assert study.read().equals(table(1))
-    assert study.kept() == ["1", "2", "3", "4"]
+    assert study.read().equals(build_marked_table(1))
+    assert study.list_shared_generations() == ["1", "2", "3", "4"]
     officer("approve", "released", "--yes")
-    eventually(lambda: readable() == [4])
-    assert study.read().equals(table(4))
-    eventually(lambda: study.kept() == ["3", "4"])
+    wait_until_truthy(lambda: readable() == [4])
+    assert study.read().equals(build_marked_table(4))
+    wait_until_truthy(lambda: study.list_shared_generations() == ["3", "4"])
 
 
 def test_no_retry_is_advised_while_the_only_newer_result_waits(here):
-    study = shared_study(here, CLEAR + EACH_VERSION)
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
-    study.officer()("approve", "released", "--yes")
-    eventually(study.institute.bridge.list_partner_assets)
+    study.create_release_officer()("approve", "released", "--yes")
+    wait_until_truthy(study.institute.bridge.list_partner_assets)
     for file in (study.north.home / "shared").rglob("*"):
         if file.is_file():
             file.unlink()
     study.release(2)
     error = refusal(study.read)
     assert (error.codes, error.retryable) == (["shared_file_missing"], False)
-    assert "--coalition study" in study.north.says("share")
+    assert "--coalition study" in study.north.run_for_output("share")
 
 
 def test_the_first_version_after_each_version_has_ended_is_read(here):
-    study = shared_study(here, CLEAR + EACH_VERSION)
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
-    study.officer()("approve", "released", "--yes")
-    eventually(study.institute.bridge.list_partner_assets)
+    study.create_release_officer()("approve", "released", "--yes")
+    wait_until_truthy(study.institute.bridge.list_partner_assets)
     study.release(2)
     study.north.comity("invalidate", "released", "--check", "wrong")
-    here.change("study", [study.north, study.institute], CLEAR)
+    here.change_policy("study", [study.north, study.institute], UNSEALED_POLICY)
     study.release(3)
-    assert study.read().equals(table(3))
+    assert study.read().equals(build_marked_table(3))
 
 
 def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here, monkeypatch):
-    study, sign = shared_study(here), materializations.iter_permitted_partitions
+    study, sign = create_shared_study(here), materializations.iter_permitted_partitions
 
     def attested(*arguments):
         for item in sign(*arguments):
@@ -371,37 +387,41 @@ def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here,
     monkeypatch.setattr(materializations, "iter_permitted_partitions", attested)
     monkeypatch.setattr(materializations, "require_version_within_permit", lambda *_: None)
     study.release(store=study.north.home / "data/own.duckdb")
-    assert [decode_body(record).shared for record in study.north.records("study", "actuation")] == [None]
-    assert study.kept() == []
+    assert [decode_body(record).shared for record in study.north.list_records("study", "actuation")] == [None]
+    assert study.list_shared_generations() == []
 
 
 def test_a_sealed_version_stays_sealed_in_the_node(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(1)
-    backup(study.north)
-    here.change("study", [study.north, study.institute], SEALED)
-    eventually(lambda: study.kept() == [])
+    back_up_node(study.north)
+    here.change_policy("study", [study.north, study.institute], SEALED_POLICY)
+    wait_until_truthy(lambda: study.list_shared_generations() == [])
     assert refusal(study.read).codes == ["fetch_refused"]
     study.release(2)
-    assert study.kept() == ["2"]
-    assert [data[:13] for data in files(study.north.home / "shared").values()] == [b"comity sealed"]
-    assert study.read().equals(table(2))
+    assert study.list_shared_generations() == ["2"]
+    assert [data[:13] for data in read_all_files(study.north.home / "shared").values()] == [b"comity sealed"]
+    assert study.read().equals(build_marked_table(2))
 
 
 def test_a_withdrawal_deletes_the_files(here):
     obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
-    study = shared_study(here, rules=on("released", f'@mode("restrict") @reason("no") {obliges}'))
+    study = create_shared_study(
+        here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
+    )
 
     def withdraw(*names):
-        make(
-            comity.Asset("drafts/no", subject="name"), pd.DataFrame({"name": names}), **study.of(study.north)
+        run_source_step(
+            comity.Asset("drafts/no", subject="name"),
+            pd.DataFrame({"name": names}),
+            **study.build_step_options(study.north),
         )
 
     withdraw("Bo")
     study.release()
     assert list(study.read().name) == [MARKER, "Cy"]
     withdraw("Bo", MARKER)
-    eventually(lambda: study.kept() == [])
+    wait_until_truthy(lambda: study.list_shared_generations() == [])
     refusal(study.read, wait_max_s=0)
     assert study.north.bridge.list_out_of_date_versions("exchange") == []
     study.release()
@@ -409,12 +429,12 @@ def test_a_withdrawal_deletes_the_files(here):
 
 
 def test_a_restored_share_waits_for_the_confirmation(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release(1)
-    restore(here, study.north, backup(study.north))
-    assert study.kept() == []
-    here.until_all(study.north, "study")
-    assert "restore --confirm" in study.north.says("share")
+    restore_node(here, study.north, back_up_node(study.north))
+    assert study.list_shared_generations() == []
+    here.wait_until_connected(study.north, "study")
+    assert "restore --confirm" in study.north.run_for_output("share")
     study.north.comity(
         "credential",
         "issue",
@@ -429,34 +449,37 @@ def test_a_restored_share_waits_for_the_confirmation(here):
     study.release(2)
     error = refusal(study.read)
     assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
-    output = study.north.says("node", "restore", "--confirm")
+    output = study.north.run_for_output("node", "restore", "--confirm")
     assert f"released, shared with {INSTITUTE}. To stop sharing" in output
     assert f"comity share released --stop --home {study.north.home}" in output
-    assert study.read().equals(table(2))
+    assert study.read().equals(build_marked_table(2))
 
 
 def test_each_coalition_has_its_own_share_and_a_stop_holds_in_all(here):
-    study, south = shared_study(here), here.member(SOUTH)
-    here.found("home", [study.north], CLEAR)
-    here.found("region", [study.north, south], CLEAR)
-    assert "--coalition" in study.north.says("share", "released", status=2)
+    study, south = create_shared_study(here), here.member(SOUTH)
+    here.create_coalition("home", [study.north], UNSEALED_POLICY)
+    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+    assert "--coalition" in study.north.run_for_output("share", "released", status=2)
     study.release(1)
     assert refusal(study.read, south).codes == ["asset_not_shared"]
     study.north.comity("share", "released", "--to", SOUTH)
     assert [share["coalition"] for share in study.north.comity("share")] == ["study", "region"]
     assert study.read(south).equals(study.read())
     study.north.comity("share", "released", "--stop", "--to", INSTITUTE)
-    assert study.read(south).equals(table(1))
+    assert study.read(south).equals(build_marked_table(1))
     study.north.comity("share", "released", "--to", INSTITUTE)
     assert len(study.north.comity("share", "released", "--stop")) == 2
-    assert study.kept() == []
+    assert study.list_shared_generations() == []
 
 
 def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
-    study, rows = shared_study(here, workers_listen=f"127.0.0.1:{free_ports(1)[0]}"), large_table(5)
-    configure(study.institute, workers_listen=f"127.0.0.1:{free_ports(1)[0]}")
+    study, rows = (
+        create_shared_study(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"),
+        build_large_table(5),
+    )
+    update_node_config(study.institute, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     here.restart(study.institute)
-    here.until_all(study.institute, "study")
+    here.wait_until_connected(study.institute, "study")
 
     def become(member, name, asset):
         for variable, value in member.comity("worker", "issue", name, "--asset", asset)["variables"].items():
@@ -469,13 +492,15 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
     assert study.read(home=None).equals(rows)
 
     intent = study.institute.step("other", RELEASED).intent
-    with study.reading(home=None) as step, pytest.raises(NodeError, match="does not cover"):
+    with study.open_reading_step(home=None) as step, pytest.raises(NodeError, match="does not cover"):
         share_client.fetch_file_range(step._lifecycle.client, FetchRangeRequest(intent, [version]))
 
 
 def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):
-    study = shared_study(here, 'closed = ["outgoing"]\n' + policy({"*/**": "internal"}), shares=False)
+    study = create_shared_study(
+        here, 'closed = ["outgoing"]\n' + build_policy_toml({"*/**": "internal"}), shares=False
+    )
     study.release(asset="stays")
-    assert "policy review --coalition study" in study.north.says("share", "stays")
+    assert "policy review --coalition study" in study.north.run_for_output("share", "stays")
     assert "appears to be an export" in str(refusal(study.release, asset="stays"))
-    assert study.kept() == []
+    assert study.list_shared_generations() == []

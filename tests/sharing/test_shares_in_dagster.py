@@ -17,14 +17,16 @@ from comity.dagster_bridge import (
     partner_assets,
     partner_sensor,
 )
-from dagster_runs import failure, materialize, materialized
-from sealed_study import MARKER, RELEASED, table
-from shared_study import shared_study
-from studies import NORTH, policy
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from sealed_study import MARKER, RELEASED, build_marked_table
+from shared_study import create_shared_study
+from study_coalitions import NORTH, build_policy_toml
 
 pytestmark = pytest.mark.slow_file
 
-CLOSED = 'closed = ["outgoing"]\n' + policy({"*/released": 'outgoing\nkeep = ["days"]', "*/**": "open"})
+CLOSED = 'closed = ["outgoing"]\n' + build_policy_toml(
+    {"*/released": 'outgoing\nkeep = ["days"]', "*/**": "open"}
+)
 DAYS = dg.StaticPartitionsDefinition(["1", "0", "8"])
 
 
@@ -38,7 +40,7 @@ def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None)
 
     def pooled(clinic):
         got.append(clinic)
-        return table()
+        return build_marked_table()
 
     pooled.__annotations__ = {"clinic": kind}
     asset = dg.asset(ins={"clinic": dg.AssetIn([NORTH, "released"], metadata=metadata)})(pooled)
@@ -46,12 +48,12 @@ def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None)
     definitions = dg.Definitions(assets=[*partners, asset], resources=resources)
     governed = govern(definitions, home=study.institute.home, wait_max_s=5.0, code_root=study.institute.home)
     result = governed.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
-    return got[0] if result.success else failure(result, "pooled")
+    return got[0] if result.success else get_step_failure(result, "pooled")
 
 
 @pytest.mark.quick
 def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
-    study = shared_study(here, CLOSED)
+    study = create_shared_study(here, CLOSED)
     managers = [
         dg.FilesystemIOManager(base_dir=str(tmp_path / "pickles")),
         DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb")),
@@ -59,7 +61,7 @@ def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
         GovernedDuckDBIOManager(database=str(tmp_path / "governed.duckdb")),
     ]
     for number, manager in enumerate(managers):
-        released = dg.asset(name="released")(lambda: table(number))  # noqa: B023
+        released = dg.asset(name="released")(lambda: build_marked_table(number))  # noqa: B023
         assert run(study.north, released, resources={"io_manager": manager}).success
         assert read(study).to_dict("list") == {"days": [number, 0, 8]}
     assert read(study, pa.Table).column_names == ["days"]
@@ -70,47 +72,51 @@ def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
 @pytest.mark.parametrize(
     "value",
     [
-        lambda: table().set_index("name"),
-        lambda: pl.from_pandas(table()),
-        lambda: pl.from_pandas(table()).lazy(),
-        lambda: pa.Table.from_pandas(table()),
+        lambda: build_marked_table().set_index("name"),
+        lambda: pl.from_pandas(build_marked_table()),
+        lambda: pl.from_pandas(build_marked_table()).lazy(),
+        lambda: pa.Table.from_pandas(build_marked_table()),
     ],
     ids=["index", "polars", "lazy", "arrow"],
 )
 def test_each_kind_of_table_travels(here, value, tmp_path):
-    study, is_polars = shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
+    study, is_polars = create_shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
     kind = (
         pytest.importorskip("dagster_polars").PolarsParquetIOManager if is_polars else dg.FilesystemIOManager
     )
     manager = kind(base_dir=str(tmp_path))
     released = dg.asset(name="released", dagster_type=dg.PythonObjectDagsterType(type(value())))(value)
     result = run(study.north, released, resources={"io_manager": manager})
-    assert "comity/not_copied" not in materialized(result)["released"]
-    assert read(study).to_dict("list") == table().to_dict("list")
+    assert "comity/not_copied" not in get_materialization_metadata(result)["released"]
+    assert read(study).to_dict("list") == build_marked_table().to_dict("list")
 
 
 def test_columns_that_a_database_keeps_empty_do_not_travel(here, tmp_path):
-    study = shared_study(here)
+    study = create_shared_study(here)
     resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
-    assert run(study.north, dg.asset(name="released")(lambda: table(1)), resources=resources).success
-    here.change("study", [study.north, study.institute], CLOSED)
-    assert run(study.north, dg.asset(name="released")(lambda: table(2)), resources=resources).success
+    assert run(
+        study.north, dg.asset(name="released")(lambda: build_marked_table(1)), resources=resources
+    ).success
+    here.change_policy("study", [study.north, study.institute], CLOSED)
+    assert run(
+        study.north, dg.asset(name="released")(lambda: build_marked_table(2)), resources=resources
+    ).success
     with duckdb.connect(tmp_path / "own.duckdb") as connection:
         assert MARKER not in str(connection.sql("FROM public.released").fetchall())
     assert read(study).to_dict("list") == {"days": [2, 0, 8]}
 
 
 def test_a_value_that_is_no_table_is_made_and_the_log_says_what_to_do(here):
-    study = shared_study(here)
+    study = create_shared_study(here)
     result = run(study.north, dg.asset(name="released")(lambda: {"model": 1}))
-    (cause,) = materialized(result)["released"]["comity/not_copied"]
+    (cause,) = get_materialization_metadata(result)["released"]["comity/not_copied"]
     assert cause["code"] == "shared_file_missing"
     assert read(study)[1]["comity/causes"][0]["code"] == "shared_file_missing"
 
 
 def test_one_table_for_several_partitions_is_split_and_the_sensor_sees_each(here, tmp_path):
-    study = shared_study(here)
-    rows = table().astype({"days": str})
+    study = create_shared_study(here)
+    rows = build_marked_table().astype({"days": str})
 
     @dg.asset(
         partitions_def=DAYS,
@@ -137,24 +143,24 @@ def test_one_table_for_several_partitions_is_split_and_the_sensor_sees_each(here
 
 
 def test_an_exchange_comes_first_and_a_share_fills_its_gaps(here, tmp_path):
-    study, exchange = shared_study(here), str(tmp_path / "exchange")
+    study, exchange = create_shared_study(here), str(tmp_path / "exchange")
     reading = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)}
     for number, publish in enumerate(([], ["released"])):
         manager = GovernedFilesIOManager(base=str(tmp_path / "north"), exchange=exchange, publish=publish)
-        released = dg.asset(name="released")(lambda: table(number))  # noqa: B023
+        released = dg.asset(name="released")(lambda: build_marked_table(number))  # noqa: B023
         assert run(study.north, released, resources={"io_manager": manager}).success
         partners = partner_assets(study.institute.home, exchange=exchange)
-        assert read(study, partners=partners, resources=reading).equals(table(number))
-    assert len(study.north.records("study", "share_release")) == 1
+        assert read(study, partners=partners, resources=reading).equals(build_marked_table(number))
+    assert len(study.north.list_records("study", "share_release")) == 1
 
 
 def test_definitions_load_after_a_stop_and_while_either_node_is_down(here, tmp_path):
-    study = shared_study(here)
+    study = create_shared_study(here)
     study.release()
     own = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
-    assert read(study, resources=own).equals(table())
+    assert read(study, resources=own).equals(build_marked_table())
     by_hand = [dg.AssetSpec([NORTH, "released"], metadata={"comity/asset": RELEASED})]
-    assert read(study, partners=by_hand).equals(table())
+    assert read(study, partners=by_hand).equals(build_marked_table())
     study.north.comity("share", "released", "--stop")
     assert "does not share" in read(study, resources=own)[0]
     for member in (study.north, study.institute):

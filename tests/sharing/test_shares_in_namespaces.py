@@ -15,15 +15,15 @@ import pandas as pd
 import pytest
 
 import comity
-from agents import configure
+from agents import update_node_config
 from comity.protocol.limits import FILE_RANGE_BYTES
 from comity.steps.lifecycle import sharing
-from firewalls import Host, Network
-from node_processes import ProcessMember, ProcessStudies, process_studies
-from sealed_study import CLEAR, RELEASED
-from shared_study import SharedStudy, large_table
-from studies import INSTITUTE, NORTH, SOUTH, eventually
-from tinyproxy import PASSWORD, USER, tinyproxy_command
+from firewalls import Host, IsolatedNetwork
+from node_processes import ProcessMember, ProcessStudyHarness, run_process_studies
+from sealed_study import RELEASED, UNSEALED_POLICY
+from shared_study import SharedStudy, build_large_table
+from study_coalitions import INSTITUTE, NORTH, SOUTH, wait_until_truthy
+from tinyproxy import PASSWORD, USER, build_tinyproxy_command
 
 pytestmark = pytest.mark.slow
 
@@ -37,15 +37,15 @@ MIDDLE_BYTES = 3 * FILE_RANGE_BYTES // 2
 class Relayed(SharedStudy):
     relay: ProcessMember
     reader_host: Host
-    network: Network
+    network: IsolatedNetwork
 
     def until_connected(self) -> None:
         for member in (self.north, self.institute):
-            self.here.until_all(member, "study")
+            self.here.wait_until_connected(member, "study")
 
     def read_waiting(self, wait_s: float) -> pd.DataFrame:
         """Read in a step that waits so long for the writer. Its decision may take longer on a busy machine."""
-        with self.reading(wait_max_s=WITHIN_S) as step:
+        with self.open_reading_step(wait_max_s=WITHIN_S) as step:
             step._lifecycle.wait_max_s = wait_s
             rows = step.read(RELEASED)
             step.write("pooled", rows.head(3))
@@ -57,10 +57,10 @@ class Relayed(SharedStudy):
         host = self.reader_host
         with (
             ThreadPoolExecutor(1) as thread,
-            self.network.slow_after(host, MIDDLE_BYTES + FILE_RANGE_BYTES // 8),
+            self.network.throttle_after(host, MIDDLE_BYTES + FILE_RANGE_BYTES // 8),
         ):
-            before, reading = host.received(), thread.submit(self.read_waiting, wait_s)
-            eventually(lambda: reading.done() or host.received() - before > MIDDLE_BYTES)
+            before, reading = host.count_received_bytes(), thread.submit(self.read_waiting, wait_s)
+            wait_until_truthy(lambda: reading.done() or host.count_received_bytes() - before > MIDDLE_BYTES)
             assert not reading.done(), reading.result()
             yield reading
 
@@ -74,21 +74,23 @@ class Relayed(SharedStudy):
         assert not (self.institute.home / "data/pooled.parquet").exists()
 
 
-def relayed_study(here: ProcessStudies, network: Network) -> Relayed:
+def relayed_study(here: ProcessStudyHarness, network: IsolatedNetwork) -> Relayed:
     proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
-    command = tinyproxy_command(here.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT])
-    network.start(network.bridge.within(*command), "Accepting connections")
-    writer_host, reader_host, relay_host = network.host(), network.host(), network.host()
-    writer_host.firewall(only_to=network.bridge)
-    reader_host.firewall()
-    relay_host.firewall(port=PORT)
+    command = build_tinyproxy_command(
+        here.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
+    )
+    network.start(network.bridge.wrap_command(*command), "Accepting connections")
+    writer_host, reader_host, relay_host = network.add_host(), network.add_host(), network.add_host()
+    writer_host.enable_firewall(only_to=network.bridge)
+    reader_host.enable_firewall()
+    relay_host.enable_firewall(port=PORT)
     writer = here.member(NORTH, network=writer_host.network, HTTPS_PROXY=proxy)
-    configure(writer, proxy=proxy.replace(f":{PASSWORD}", ""), proxy_password_file="proxy.password")
+    update_node_config(writer, proxy=proxy.replace(f":{PASSWORD}", ""), proxy_password_file="proxy.password")
     (writer.home / "proxy.password").touch(0o600)
     (writer.home / "proxy.password").write_text(PASSWORD)
     reader = here.member(INSTITUTE, network=reader_host.network)
     relay = here.member(SOUTH, "--listen", f"{relay_host.address}:{PORT}", network=relay_host.network)
-    here.found("study", [relay, writer, reader], CLEAR)
+    here.create_coalition("study", [relay, writer, reader], UNSEALED_POLICY)
     return Relayed(here, writer, reader, relay, reader_host, network)
 
 
@@ -111,25 +113,25 @@ def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytes
         assert study.institute.bridge.list_partner_assets() == []
         study.here.start(study.north)
         releasing.result(WITHIN_S)
-    assert study.kept() == ["1"]
+    assert study.list_shared_generations() == ["1"]
     study.until_connected()
 
 
 def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node(monkeypatch):
-    with Network() as network, process_studies() as here:
-        study, rows = relayed_study(here, network), large_table(7)
+    with IsolatedNetwork() as network, run_process_studies() as here:
+        study, rows = relayed_study(here, network), build_large_table(7)
         study.north.comity("share", "released", "--to", INSTITUTE)
         release_across_a_kill(study, rows, monkeypatch)
 
-        before = study.reader_host.received()
+        before = study.reader_host.count_received_bytes()
         with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not enabled relaying") as refused:
             study.read(wait_max_s=WITHIN_S)
         assert (refused.to_json.codes, refused.to_json.retryable) == (["relay_unwilling"], False)
-        assert study.reader_host.received() - before < FILE_RANGE_BYTES // 8
-        assert "relay_tables = true" in study.north.says("share")
-        configure(study.relay, relay_tables=True)
+        assert study.reader_host.count_received_bytes() - before < FILE_RANGE_BYTES // 8
+        assert "relay_tables = true" in study.north.run_for_output("share")
+        update_node_config(study.relay, relay_tables=True)
         here.restart(study.relay)
-        eventually(lambda: "relay_tables" not in study.north.says("share"))
+        wait_until_truthy(lambda: "relay_tables" not in study.north.run_for_output("share"))
         study.until_connected()
 
         for victim in (study.north, study.relay):
@@ -139,7 +141,7 @@ def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node
             here.start(victim)
             study.until_connected()
 
-        with study.half_read() as reading, network.cut(study.reader_host):
+        with study.half_read() as reading, network.disconnect(study.reader_host):
             study.require_broken(reading, f"The node at {NORTH} is not connected")
         study.until_connected()
 

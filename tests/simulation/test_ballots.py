@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from ballot_storms import STORM_S, Ballots, world_of
+from ballot_simulation import FAULT_PERIOD_S, BallotSimulation, build_ballot_world
 from comity.attestation.authority import epochs as epochs_module
 from comity.attestation.authority.epochs import compute_fault_tolerance
 from comity.attestation.state_machines import next_epoch as succession_module
@@ -34,11 +34,11 @@ CHOSEN_S = 60.0
 """Seconds within which a signed draft is chosen once messages get through."""
 
 
-def told(seed: int) -> Ballots:
+def told(seed: int) -> BallotSimulation:
     """Up to f members lie or are silent. Quorums sign a draft every few seconds, often with rivals."""
     choice = Random(seed)
     size = 7 if seed % 20 == 9 else 4
-    world = world_of(size)
+    world = build_ballot_world(size)
     members = sorted(world.members)[:size]
     faulty = choice.sample(members, compute_fault_tolerance(size))
     kinds = [choice.choice(("lies", "is silent", "")) for _ in faulty]
@@ -48,7 +48,7 @@ def told(seed: int) -> Ballots:
     # A restored node first reads the records of all others.
     restores = not silent and not apart
     loses_keys = choice.random() < 0.5
-    town = Ballots(
+    town = BallotSimulation(
         seed,
         world=world,
         liars=liars,
@@ -58,21 +58,21 @@ def told(seed: int) -> Ballots:
         loses_keys=loses_keys,
     )
     at = 0.0
-    while (at := at + choice.uniform(3.0, 13.0)) < STORM_S:
-        town.later(at, lambda: town.propose(choice.choice((1, 2, 2, 3))))
+    while (at := at + choice.uniform(3.0, 13.0)) < FAULT_PERIOD_S:
+        town.schedule_after(at, lambda: town.propose_drafts(choice.choice((1, 2, 2, 3))))
     return town
 
 
-def weather(seed: int) -> Ballots:
+def weather(seed: int) -> BallotSimulation:
     """One run to its end, and the conditions that it has to meet."""
     town = told(seed)
     try:
-        town.run(STORM_S + BACK_S)
+        town.run(FAULT_PERIOD_S + BACK_S)
         town.check_epochs()
-        number = town.newest().number
-        town.propose(rivals=2)
-        while behind := town.behind(number):
-            assert town.now < STORM_S + BACK_S + CHOSEN_S, f"{behind} know no epoch after the storm"
+        number = town.find_newest_epoch().number
+        town.propose_drafts(rivals=2)
+        while behind := town.list_lagging_members(number):
+            assert town.now < FAULT_PERIOD_S + BACK_S + CHOSEN_S, f"{behind} know no epoch after the storm"
             town.run(town.now + 1.0)
         town.check_epochs()
         town.count("epochs")
@@ -98,20 +98,20 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
     choice = Random(seed)
     size = choice.choice((4, 5, 7))
-    town = Ballots(seed, world=world_of(size), restores=False)
-    town.run(STORM_S + BACK_S)
-    members = sorted(town.newest().members)
+    town = BallotSimulation(seed, world=build_ballot_world(size), restores=False)
+    town.run(FAULT_PERIOD_S + BACK_S)
+    members = sorted(town.find_newest_epoch().members)
     for name in choice.sample(members, choice.randint(len(members) - 1, len(members))):
         page = choice.choice(("lost-key", "stolen-key", "restore"))
-        town.renew(name, keeps=False)
-        town.die(name, "kill")
+        town.rotate_node_key(name, keeps=False)
+        town.crash_node(name, "kill")
         if page == "restore":
-            town.restore(name)
+            town.restore_backup(name)
         town.run(town.now + choice.uniform(1.0, 4 * BACK_S))
-    number = town.newest().number
-    town.propose()
+    number = town.find_newest_epoch().number
+    town.propose_drafts()
     town.run(town.now + CHOSEN_S)
-    assert not town.behind(number)
+    assert not town.list_lagging_members(number)
     town.check_epochs()
 
 
@@ -121,18 +121,18 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
 def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
     choice = Random(seed)
-    town = Ballots(seed, world=world_of(choice.choice((4, 5, 7))), restores=False)
-    town.run(STORM_S + BACK_S)
-    members = sorted(town.newest().members)
+    town = BallotSimulation(seed, world=build_ballot_world(choice.choice((4, 5, 7))), restores=False)
+    town.run(FAULT_PERIOD_S + BACK_S)
+    members = sorted(town.find_newest_epoch().members)
     for name in choice.sample(members, choice.randint(1, len(members))):
         town.set_clock(name, choice.choice((100, 10_000, 2_000_000)))
-    number = town.newest().number
-    town.propose(rivals=2)
+    number = town.find_newest_epoch().number
+    town.propose_drafts(rivals=2)
     town.run(town.now + choice.uniform(1.0, 3 * BACK_S))
     for name in members:
         town.set_clock(name, 0)
     town.run(town.now + 2 * CHOSEN_S)
-    assert not town.behind(number)
+    assert not town.list_lagging_members(number)
     town.check_epochs()
 
 

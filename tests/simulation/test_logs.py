@@ -18,7 +18,7 @@ from comity.node.core.control_records import list_control_records
 from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.store.state_rows import CheckpointRow, CosignedCheckpointRow
 from comity.protocol.serialization.identifiers import get_member_id
-from witnessed_logs import Coalition, Member, let_pass
+from witness_simulation import SimulatedMember, WitnessSimulation, sleep_virtual_time
 
 pytestmark = pytest.mark.slow
 SEEDS, THOROUGH_SEEDS = 2, 24
@@ -35,8 +35,8 @@ def _repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 1_000.0)
 
 
-def check_cosigned_whole(member: Member, witnesses: list[Member]) -> None:
-    log, leaves = member.core.log, member.leaves()
+def check_cosigned_whole(member: SimulatedMember, witnesses: list[SimulatedMember]) -> None:
+    log, leaves = member.core.log, member.list_leaves()
     rows = {row.witness: row for row in log.list_cosignatures()}
     for witness in witnesses:
         name = witness.peer.name.removeprefix("spiffe://")
@@ -52,8 +52,8 @@ def check_cosigned_whole(member: Member, witnesses: list[Member]) -> None:
     assert len(member.store.find_all(CheckpointRow, log.origin)) <= 3
 
 
-def check(here: Coalition) -> None:
-    forked, back = here.with_two_histories(), here.set_back
+def check(here: WitnessSimulation) -> None:
+    forked, back = here.find_forked_members(), here.set_back
     assert forked <= {back.name, here.liar.name}
     assert not here.plain.core.is_disk_reverted
     assert not here.restored.core.is_disk_reverted
@@ -63,7 +63,7 @@ def check(here: Coalition) -> None:
     )
     held = [parse_checkpoint(parse_note(row.note)) for row in rows]
     is_known = any(
-        IncrementalMerkleTree(back.leaves()[: each.size]).compute_root() != each.root for each in held
+        IncrementalMerkleTree(back.list_leaves()[: each.size]).compute_root() != each.root for each in held
     )
     assert back.core.is_disk_reverted or not (is_known or back.warned)
     proved = [
@@ -82,16 +82,18 @@ def check(here: Coalition) -> None:
 
 
 async def weather(seed: int) -> Counter[str]:
-    here = Coalition(seed)
+    here = WitnessSimulation(seed)
     async with trio.open_nursery() as nursery:
-        await here.storm(nursery)
-        await let_pass(30)
-        await here.show_two_histories()
-        await let_pass(CALM_S)
+        await here.run_fault_phase(nursery)
+        await sleep_virtual_time(30)
+        await here.send_forked_checkpoints()
+        await sleep_virtual_time(CALM_S)
         check(here)
-        before = [each.store._copy() for each in here.members]
-        await let_pass(130)
-        assert [each.store._copy() for each in here.members] == before, "an idle member stored something"
+        before = [each.store._snapshot_tables() for each in here.members]
+        await sleep_virtual_time(130)
+        assert [each.store._snapshot_tables() for each in here.members] == before, (
+            "an idle member stored something"
+        )
         nursery.cancel_scope.cancel()
     return here.counts
 

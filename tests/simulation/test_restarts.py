@@ -13,8 +13,8 @@ from comity.attestation.state_machines import requester as requester_module
 from comity.attestation.state_machines import voter as voter_module
 from comity.attestation.state_machines.voter import StoreVote
 from comity.node.core.core import CoalitionCore
-from crashing import Death, MortalStore
-from restarts import DEADLINE_S, Storm, Town
+from crash_points import CrashableMemoryStore, CrashKind
+from crash_simulation import DEADLINE_S, CrashSimulation, FaultRates
 
 pytestmark = pytest.mark.slow
 
@@ -22,9 +22,9 @@ SEEDS, THOROUGH_SEEDS = (*range(5), 8), 96
 """An ordinary run includes each seed that is listed with a planted fault."""
 
 
-def told(seed: int, storm: Storm | None = None) -> Town:
+def told(seed: int, storm: FaultRates | None = None) -> CrashSimulation:
     """Everybody makes something, and wants what is refused, and what is disputed meanwhile."""
-    town = Town(seed, storm or Storm())
+    town = CrashSimulation(seed, storm or FaultRates())
     for index, name in enumerate(sorted(town.world.members)):
         for at, asset in (
             (0.0, "plain/a"),
@@ -32,13 +32,13 @@ def told(seed: int, storm: Storm | None = None) -> Town:
             (40.0, "plain/disputed"),
             (60.0, "forbidden/a"),
         ):
-            town.want(name, asset, at + index)
+            town.schedule_step(name, asset, at + index)
         for at in (41.0, 45.0, 50.0, 60.0):
             town.dispute(name, at + index)
     return town
 
 
-def is_over(town: Town) -> bool:
+def is_over(town: CrashSimulation) -> bool:
     """Whether all that is right is made, all that is wrong refused, and everybody is back."""
     names = set(town.world.members)
     made = {(name, asset) for name in names for asset in ("plain/a", "plain/b")}
@@ -49,7 +49,7 @@ def is_over(town: Town) -> bool:
     )
 
 
-def weather(seed: int) -> Town:
+def weather(seed: int) -> CrashSimulation:
     """One run, to its end, and what must hold of it."""
     town = told(seed)
     try:
@@ -104,15 +104,15 @@ def planted_vote_before_storing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_votes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """A store that has lost its votes whenever it is opened."""
-    original = MortalStore.reborn
+    original = CrashableMemoryStore.recover_after_crash
 
-    def reborn(store: MortalStore, death: Death) -> MortalStore:
+    def reborn(store: CrashableMemoryStore, death: CrashKind) -> CrashableMemoryStore:
         again = original(store, death)
         for record_id in [i for i, r in again._records.items() if _kind(r) == "vote"]:
             del again._records[record_id]
         return again
 
-    monkeypatch.setattr(MortalStore, "reborn", reborn)
+    monkeypatch.setattr(CrashableMemoryStore, "recover_after_crash", reborn)
 
 
 def _kind(kept: Any) -> str:

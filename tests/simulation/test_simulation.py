@@ -19,21 +19,21 @@ from comity.attestation.state_machines import voter as voter_module
 from comity.protocol.bodies import outcome as outcome_module
 from comity.protocol.bodies.outcome import Extent, Outcome, OutcomeKind, build_execute_outcome
 from comity.protocol.serialization.envelope import SignedRecord
-from simulation import LIARS, Faults, Simulation
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
+from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from voting_simulation import BYZANTINE_VOTERS, NetworkFaults, Simulation
 
 SEEDS = int(os.environ.get("COMITY_SEEDS", "30"))
 SEVEN = tuple(f"member-{letter}.example" for letter in "abcdefg")
 
 
-def build(seed: int, members: tuple[str, ...] = FOUR) -> tuple[Simulation, list[SignedRecord]]:
+def build(seed: int, members: tuple[str, ...] = FOUR_MEMBERS) -> tuple[Simulation, list[SignedRecord]]:
     """A world with a few intents: plain, wrong, and one that waits for an approval."""
     rng = Random(seed)
-    world = World(members)
+    world = MemoryCoalition(members)
     simulation = Simulation(
         world,
         seed,
-        Faults(
+        NetworkFaults(
             loss=rng.choice([0.0, 0.1, 0.3]),
             duplicate=rng.choice([0.0, 0.2]),
             slow=rng.choice([0.0, 0.1]),
@@ -41,14 +41,14 @@ def build(seed: int, members: tuple[str, ...] = FOUR) -> tuple[Simulation, list[
     )
     faults = (len(members) - 1) // 3
     for name in rng.sample(sorted(members), rng.randint(0, faults)):
-        simulation.liars[name] = LIARS[rng.choice(sorted(LIARS))]
+        simulation.liars[name] = BYZANTINE_VOTERS[rng.choice(sorted(BYZANTINE_VOTERS))]
     intents: list[SignedRecord] = []
     for index, name in enumerate(sorted(members)):
         organization = world[name]
         right = organization.intent(f"plain/a{index}", run=f"right-{index}")
         wrong = organization.intent(f"forbidden/a{index}", run=f"wrong-{index}")
-        simulation.file(right, at=rng.uniform(0, 5))
-        simulation.file(wrong, at=rng.uniform(0, 5))
+        simulation.submit_intent(right, at=rng.uniform(0, 5))
+        simulation.submit_intent(wrong, at=rng.uniform(0, 5))
         intents += [right, wrong]
     return simulation, intents
 
@@ -56,11 +56,11 @@ def build(seed: int, members: tuple[str, ...] = FOUR) -> tuple[Simulation, list[
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_safety_and_liveness(seed: int) -> None:
-    members = FOUR if seed % 3 else SEVEN
+    members = FOUR_MEMBERS if seed % 3 else SEVEN
     simulation, intents = build(seed, members)
     simulation.run(START + 60)
     # From here on messages get through.
-    simulation.faults = Faults()
+    simulation.faults = NetworkFaults()
     simulation.run(START + 1800)
     simulation.check_safety()
     for intent in intents:
@@ -90,7 +90,7 @@ def test_same_seed_same_run() -> None:
 @pytest.mark.slow
 def test_deferral_goes_on_after_the_approval() -> None:
     for seed in range(4):
-        world = World()
+        world = MemoryCoalition()
         institute = world[INSTITUTE]
         officer = world[SOUTH].credential(
             "operator/dpo",
@@ -98,25 +98,25 @@ def test_deferral_goes_on_after_the_approval() -> None:
             actions=("approve",),
             assets=(f"{INSTITUTE}/**",),
         )
-        world.tell(officer)
-        simulation = Simulation(world, seed, Faults(loss=0.2, duplicate=0.2))
+        world.distribute_records(officer)
+        simulation = Simulation(world, seed, NetworkFaults(loss=0.2, duplicate=0.2))
         intent = institute.intent("pooled")
-        simulation.file(intent)
+        simulation.submit_intent(intent)
         simulation.run(START + 30)
         assert simulation.settled[intent.id] in ("deferred", "held"), seed
-        simulation.faults = Faults()
-        simulation.tell(world[SOUTH].approve("operator/dpo", intent), at=30, only=(INSTITUTE,))
+        simulation.faults = NetworkFaults()
+        simulation.propagate_record(world[SOUTH].approve("operator/dpo", intent), at=30, only=(INSTITUTE,))
         simulation.run(START + 200)
         assert simulation.settled[intent.id] == "permitted", seed
         simulation.check_safety()
 
 
 def test_no_quorum_is_held_and_goes_on_by_itself() -> None:
-    world = World()
+    world = MemoryCoalition()
     simulation = Simulation(world, 1)
     simulation.down = {BOARD: (0.0, START + 100.0), NORTH: (0.0, START + 100.0)}
     intent = world[SOUTH].intent("plain/a")
-    simulation.file(intent)
+    simulation.submit_intent(intent)
     simulation.run(START + 60)
     assert simulation.settled[intent.id] == "held"
     simulation.run(START + 900)
@@ -179,7 +179,7 @@ def all_seeds() -> None:
 
 
 def test_modes_are_what_the_rules_say() -> None:
-    world = World()
+    world = MemoryCoalition()
     north = world[NORTH]
     assert world.decide(north.intent("plain/a")).standing == "permitted"
     refused = world.decide(north.intent("forbidden/a"))

@@ -11,23 +11,23 @@ import pytest
 from comity.attestation.evaluation.tally import PermitTally, RefusalTally, tally_votes
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
-from next_epochs import commits, successor
-from simulation import Faults, Simulation, two_faced
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
+from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from next_epochs import build_next_epoch, sign_ballot_commits
+from voting_simulation import NetworkFaults, Simulation, vote_both_ways
 
 SEEDS, THOROUGH_SEEDS = 8, 200
 SEVEN = tuple(f"member-{letter}.example" for letter in "abcdefg")
 
 
-def add_second_node(world: World, member: str) -> str:
+def add_second_node(world: MemoryCoalition, member: str) -> str:
     """Give an honest member another node with its own key and records. Returns the name of that node in the world."""
     second = copy(world[member])
     second.certificate = second.certify("n2")
-    second.node = second.node_author("n2", second.certificate)
+    second.node = second.build_node_identity("n2", second.certificate)
     second.reset()
     world.members[f"{member} n2"] = second
     world.common.append(second.certificate)
-    world.tell(*world.common)
+    world.distribute_records(*world.common)
     return f"{member} n2"
 
 
@@ -38,7 +38,9 @@ def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
     effects = liar.requester.handle(START, IntentFiled(intent, ()))
     (sent,) = (each for each in effects if isinstance(each, SendVoteRequest))
     for node in world.members:
-        simulation.at(START, partial(simulation._ask, requester, node, sent.ask, sent.attached))
+        simulation.schedule_at(
+            START, partial(simulation._send_vote_request, requester, node, sent.ask, sent.attached)
+        )
     simulation.run(START + 4)
     held = liar.holdings
     held.admit(simulation.votes)
@@ -49,13 +51,15 @@ def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
 
 def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> bool:
     """Whether one round gets a permit and a refusal. The requester shows a revocation to some nodes only."""
-    world, requester = World(members), members[0]
+    world, requester = MemoryCoalition(members), members[0]
     seconds = [add_second_node(world, name) for name in members[liars : liars + doubled]]
     others = members[liars + doubled :]
     informed = Random(seed).sample(others, seed % (len(others) + 1))
     credential = world[requester].credentials["automation/main"][1]
-    world.tell(world[requester].revoke(credential.id), only=[*seconds, *informed])
-    simulation = Simulation(world, seed, Faults(duplicate=0.2), dict.fromkeys(members[:liars], two_faced))
+    world.distribute_records(world[requester].revoke(credential.id), only=[*seconds, *informed])
+    simulation = Simulation(
+        world, seed, NetworkFaults(duplicate=0.2), dict.fromkeys(members[:liars], vote_both_ways)
+    )
     decisions = ask_every_node(simulation, requester)
     simulation.check_safety()
     accused = {one.member for one, _ in world[requester].holdings.drain_contradictions()}
@@ -67,8 +71,8 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
 @pytest.mark.parametrize(
     ("members", "liars", "doubled", "breaks"),
     [
-        (FOUR, 1, 0, False),
-        (FOUR, 1, 1, True),
+        (FOUR_MEMBERS, 1, 0, False),
+        (FOUR_MEMBERS, 1, 1, True),
         (SEVEN, 2, 0, False),
         (SEVEN, 1, 1, False),
         (SEVEN, 2, 1, True),
@@ -85,11 +89,13 @@ def test_a_member_with_two_nodes_counts_like_a_liar_against_one_decision_per_rou
 @pytest.mark.parametrize("has_second", [False, True])
 def test_a_second_node_votes_under_an_epoch_that_its_member_has_given_up(*, has_second: bool) -> None:
     """The north lies: it commits the next epoch, and asks under the old one. The board has heard of no commit."""
-    world, three = World(ballots=True), (NORTH, SOUTH, INSTITUTE)
+    world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
     if has_second:
         add_second_node(world, SOUTH)
-    chosen = commits(world, successor(world, START - 1, signers=three, certificate="ballot"), three)
-    world.tell(*chosen, only=(SOUTH, INSTITUTE))
+    chosen = sign_ballot_commits(
+        world, build_next_epoch(world, START - 1, signers=three, certificate="ballot"), three
+    )
+    world.distribute_records(*chosen, only=(SOUTH, INSTITUTE))
     simulation = Simulation(world, 0)
     assert (PermitTally in ask_every_node(simulation, NORTH)) == has_second
     assert BOARD in {vote.header.member for vote in simulation.votes}

@@ -37,13 +37,20 @@ from comity.protocol.serialization.identifiers import (
     matches_pattern,
 )
 from comity.protocol.serialization.kinds import KINDS
-from made_logs import KEY, ORIGIN, OTHER_KEY, rfc_proof, rfc_root, signed
-from spec_examples import SPEC, differs, example_of, shown
-from specimens import NORTH as GOLDEN_NORTH
-from specimens import specimens
-from stories import Pooled, permit_of, share
-from stories import released as released_by
-from world import INSTITUTE, NORTH, World
+from lineage_scenarios import PooledScenario, copy_execution_records, obtain_permit
+from lineage_scenarios import materialize_released_asset as released_by
+from memory_coalition import INSTITUTE, NORTH, MemoryCoalition
+from merkle_reference import (
+    KEY,
+    ORIGIN,
+    OTHER_KEY,
+    build_signed_checkpoint,
+    compute_rfc_consistency_proof,
+    compute_rfc_root,
+)
+from sample_records import NORTH as GOLDEN_NORTH
+from sample_records import build_sample_records
+from spec_examples import SPEC, find_difference, parse_example, read_example_text
 
 PAGES = sorted(path.stem for path in SPEC.glob("*.md") if path.stem not in {"README", "rationale"})
 
@@ -54,14 +61,14 @@ def plain(value: Any) -> Any:
 
 
 @cache
-def story() -> Pooled:
-    return Pooled.told()
+def story() -> PooledScenario:
+    return PooledScenario.build()
 
 
 @cache
 def released() -> dict[str, Any]:
     """The bodies of the decision on the first clinic's `released`, by their kinds; of the votes the requester's."""
-    held, _ = read_bundle_without_roots(story().bundle().to_bytes())
+    held, _ = read_bundle_without_roots(story().export_lineage_bundle().to_bytes())
     records: dict[str, Any] = {}
     for record in held.values():
         intent = held.get(getattr(record.body, "intent", b""))
@@ -80,7 +87,7 @@ def test_every_page_has_an_example_before_its_rules(page: str) -> None:
     assert "Example" in headings
     before = headings[: headings.index("Example")]
     assert set(before) <= {"Conventions", "1. Conventions"}
-    assert len(example_of(page)) > 150
+    assert len(read_example_text(page)) > 150
 
 
 def test_examples_are_read_as_they_are_meant() -> None:
@@ -88,7 +95,7 @@ def test_examples_are_read_as_they_are_meant() -> None:
     body  {a: one, b: 7, c: [x, y, ...], d: "p \\"q\\"", e: min(k=n, rows=5), f: [[1,2]], g: spiffe://m/p,
            h: <left out>, i: as voted, ...}
     """
-    read = shown(text, "body")
+    read = parse_example(text, "body")
     real = {
         "a": "one",
         "b": 7,
@@ -101,59 +108,66 @@ def test_examples_are_read_as_they_are_meant() -> None:
         "i": "as voted",
         "j": 2,
     }
-    assert differs(read, real) is None
+    assert find_difference(read, real) is None
     for name in "abcdefg":
-        assert differs(read, {**real, name: "other"}) is not None, name
-    assert differs({"a": 1}, {"a": 1, "b": 2}) is not None
-    assert differs("ab", b"\xab") is None
-    assert differs("ac", b"\xab") is not None
+        assert find_difference(read, {**real, name: "other"}) is not None, name
+    assert find_difference({"a": 1}, {"a": 1, "b": 2}) is not None
+    assert find_difference("ab", b"\xab") is None
+    assert find_difference("ac", b"\xab") is not None
 
 
 @pytest.mark.slow
 def test_the_example_of_a_vote_is_what_was_voted() -> None:
     vote = released()["vote"]
-    assert differs(shown(example_of("decision"), "vote    {"), plain(vote.body)) is None
-    claim = shown(example_of("decision"), "claims: [")
+    assert (
+        find_difference(parse_example(read_example_text("decision"), "vote    {"), plain(vote.body)) is None
+    )
+    claim = parse_example(read_example_text("decision"), "claims: [")
     real = plain(released()["permit"].body.claims[0])
     assert claim.pop("state") == "as voted"
     assert real.pop("state") == plain(vote.body.judgements[0].state)
-    assert differs(claim, real) is None
-    ask = shown(example_of("decision"), "ask     {")
+    assert find_difference(claim, real) is None
+    ask = parse_example(read_example_text("decision"), "ask     {")
     assert ask.pop("relied")[0] == released()["ask"].body.relied[0].hex()[:8]
     real = plain(released()["ask"].body)
     del real["relied"]
-    assert differs(ask, real) is None
+    assert find_difference(ask, real) is None
 
 
 def test_the_example_of_a_working_is_that_of_the_vote() -> None:
-    held, governances = read_bundle_without_roots(story().bundle().to_bytes())
+    held, governances = read_bundle_without_roots(story().export_lineage_bundle().to_bytes())
     vote = released()["vote"]
     working = plain(evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).trace)
-    example = shown(example_of("judgement"))
+    example = parse_example(read_example_text("judgement"))
     causes = working["classes"][0]["judgement"]["outcome"].pop("causes")
     said = example["classes"][0]["judgement"]["outcome"].pop("causes")
     assert len(said) == 1
-    assert f"causes: [...{len(causes)}]" in example_of("judgement")
-    assert differs(example, working) is None
+    assert f"causes: [...{len(causes)}]" in read_example_text("judgement")
+    assert find_difference(example, working) is None
 
 
 def test_the_example_of_lineage_is_what_was_made() -> None:
-    world = World()
+    world = MemoryCoalition()
     institute = world[INSTITUTE]
     first = released_by(world, NORTH)
-    share(world, NORTH, INSTITUTE)
+    copy_execution_records(world, NORTH, INSTITUTE)
     intent = institute.intent("plain/pool", inputs=(first.id,))
-    pool = institute.actuate(permit_of(world, intent, institute.evidence(intent)))
+    pool = institute.record_materialization(obtain_permit(world, intent, institute.evidence(intent)))
     for name, made in (("released", first), ("pool", pool)):
-        assert differs(shown(example_of("lineage"), f"    {name} "), plain(made.header.governance)) is None
+        assert (
+            find_difference(
+                parse_example(read_example_text("lineage"), f"    {name} "), plain(made.header.governance)
+            )
+            is None
+        )
 
 
 def test_the_example_of_delegation_is_judged_so() -> None:
     """C1, C2 and T of credentials.md, made by the code; the finding is that of causes.md."""
-    world = World()
+    world = MemoryCoalition()
     institute = world[INSTITUTE]
-    text = example_of("credentials")
-    first, second, ticket = (shown(text, f"{label}  ") for label in ("C1", "C2", "T "))
+    text = read_example_text("credentials")
+    first, second, ticket = (parse_example(text, f"{label}  ") for label in ("C1", "C2", "T "))
     names = {}
     for link, under in ((first, None), (second, "operator/lead")):
         who = link["subject"].removeprefix(f"spiffe://{INSTITUTE}/")
@@ -163,52 +177,52 @@ def test_the_example_of_delegation_is_judged_so() -> None:
         record = institute.credential(
             who, kind=link["subject_kind"], under=under, delegations=link["delegations"], **granted
         )
-        world.tell(record)
+        world.distribute_records(record)
         names[who] = record
         body = plain(decode_body(record))
         body.setdefault("delegations", 0)
-        assert differs({**link, "key": {"...": 0}}, body) is None
+        assert find_difference({**link, "key": {"...": 0}}, body) is None
     assert names["operator/lead"].header.authority is None
     assert names["agent/fitter"].header.authority == names["operator/lead"].id
     ran = institute.ticket("agent/fitter", ["plain/**"], run=ticket["run"])
-    assert differs(ticket, plain(decode_body(ran))) is None
+    assert find_difference(ticket, plain(decode_body(ran))) is None
     assert world.decide(institute.intent("plain/fit", who="agent/fitter"), (ran,)).standing == "permitted"
     other = world.decide(institute.intent("plain/other", who="agent/fitter", run="run-1"), (ran,))
     assert other.standing == "refused"
     (cause,) = [plain(c) for c in other.causes if c.code == "credential_bound"]
-    assert differs(shown(example_of("causes")), cause) is None
+    assert find_difference(parse_example(read_example_text("causes")), cause) is None
     said = " ".join(text.split())
     parameters = ", ".join(f"{name}={cause['parameters'][name]}" for name in ("bound", "wanted", "subject"))
     assert f"`credential_bound({parameters})`" in said
 
 
 def test_the_example_of_a_proof_has_its_fields() -> None:
-    record = specimens()["misbehaviour"]
-    text = example_of("accountability")
-    header, body = shown(text, "header"), shown(text, "body")
+    record = build_sample_records()["misbehaviour"]
+    text = read_example_text("accountability")
+    header, body = parse_example(text, "header"), parse_example(text, "body")
     assert (
-        differs(
+        find_difference(
             {**header, "subject": [], "member": record.header.member}, {**plain(record.header), "subject": []}
         )
         is None
     )
     assert len(record.header.subject) == 2
     real = plain(decode_body(record))
-    assert differs(body, real) is None
+    assert find_difference(body, real) is None
 
 
 def test_the_example_of_an_epoch_is_the_golden_one() -> None:
-    record = specimens()["epoch"]
-    text = example_of("epochs")
+    record = build_sample_records()["epoch"]
+    text = read_example_text("epochs")
     header = plain(record.header)
-    assert differs(shown(text, "header"), header) is None
-    example, body = shown(text, "body"), plain(decode_body(record))
+    assert find_difference(parse_example(text, "header"), header) is None
+    example, body = parse_example(text, "body"), plain(decode_body(record))
     for member in example["members"]:
         assert len(member["keys"]) == 1
         del member["keys"]
     for member in body["members"]:
         assert len(member.pop("keys")) == 1
-    assert differs(example, body) is None
+    assert find_difference(example, body) is None
     state = verify_genesis(record)
     n = len(state.members)
     assert (n, state.quorum, compute_fault_tolerance(n), compute_quorum_size(n)) == (2, 2, 0, 2)
@@ -220,14 +234,14 @@ def test_the_example_of_an_epoch_is_the_golden_one() -> None:
 
 
 def test_the_example_of_a_policy_is_the_golden_one() -> None:
-    body = plain(decode_body(specimens()["policy"]))
-    assert differs(shown(example_of("governance")), body) is None
+    body = plain(decode_body(build_sample_records()["policy"]))
+    assert find_difference(parse_example(read_example_text("governance")), body) is None
 
 
 def test_the_example_of_a_life_is_told_by_the_vectors() -> None:
     """Each record names those before it that the example says, and no other kind of the example."""
-    told = specimens()
-    rows = re.findall(r"^    (\w+) +\S", example_of("execution"), re.MULTILINE)
+    told = build_sample_records()
+    rows = re.findall(r"^    (\w+) +\S", read_example_text("execution"), re.MULTILINE)
     assert rows == ["intent", "attestation", "ask", "vote", "permit", "start", "actuation", "verification"]
     ids = {told[kind].id: kind for kind in rows}
     named = {
@@ -249,7 +263,7 @@ def test_the_example_of_a_life_is_told_by_the_vectors() -> None:
 
 
 def test_the_example_of_a_kind_is_in_the_table() -> None:
-    text = example_of("kinds")
+    text = read_example_text("kinds")
     kind, outcome = re.findall(r'`(?:kind|outcome): "(\w+)"`', text)
     row = KINDS[kind]
     assert f"number {row.number}." in text
@@ -267,7 +281,7 @@ def test_the_example_of_names_is_what_it_says() -> None:
         "a class": ClassName,
         "a realm": Realm,
     }
-    rows = re.findall(r"^\| `([^`]+)` \| ([^:|]+?)(?:: .+)? \|$", example_of("names"), re.MULTILINE)
+    rows = re.findall(r"^\| `([^`]+)` \| ([^:|]+?)(?:: .+)? \|$", read_example_text("names"), re.MULTILINE)
     assert len(rows) == 7
     for name, what in rows:
         msgspec.convert(name, is_a[what])
@@ -367,13 +381,15 @@ def test_the_examples_of_answers_are_what_is_sent() -> None:
 
 def test_the_example_of_a_log_is_what_is_signed() -> None:
     leaves, witness = [bytes([number]) * 32 for number in (1, 2, 3)], "south.example/node/n1"
-    note = signed(3, rfc_root(leaves)).note
+    note = build_signed_checkpoint(3, compute_rfc_root(leaves)).note
     for block in (
-        AddCheckpointRequest(2, tuple(rfc_proof(2, leaves)), note.to_bytes()).to_bytes().decode(),
+        AddCheckpointRequest(2, tuple(compute_rfc_consistency_proof(2, leaves)), note.to_bytes())
+        .to_bytes()
+        .decode(),
         str(cosign(note, witness, OTHER_KEY, 1_800_000_000)),
         (
             f"{Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key)}\n"
             f"{Verifier(witness, COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key)}\n"
         ),
     ):
-        assert textwrap.indent(block, "    ") in example_of("logs")
+        assert textwrap.indent(block, "    ") in read_example_text("logs")

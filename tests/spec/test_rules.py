@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from spec_sentences import Sentence, pages, sentences, sentences_of
+from spec_sentences import Sentence, iter_page_sentences, list_spec_pages, list_spec_sentences
 
 TESTS = Path(__file__).resolve().parents[1]
 RULES: list[dict[str, Any]] = tomllib.loads((Path(__file__).parent / "rules.toml").read_text("utf-8"))["rule"]
-BINDING = [sentence for sentence in sentences() if sentence.binds]
+BINDING = [sentence for sentence in list_spec_sentences() if sentence.is_normative]
 
 
 def says(rule: dict[str, Any], sentence: Sentence) -> bool:
@@ -97,7 +97,7 @@ code MUST not count
 
 **Bold.** `this` MUST be.
 """
-    found = [(s.section, s.text) for s in sentences_of("page", text) if s.binds]
+    found = [(s.section, s.text) for s in iter_page_sentences("page", text) if s.is_normative]
     assert found == [
         ("1", "A reader MUST look."),
         ("1", "It MUST NOT, e.g. Sundays, sleep and eat."),
@@ -110,6 +110,6 @@ code MUST not count
 @pytest.mark.slow
 def test_no_word_of_the_pages_is_lost() -> None:
     """As many MUST as the pages have, but for those that say what the word means."""
-    written = Counter({path.stem: path.read_text("utf-8").count("MUST") for path in pages()})
-    read = Counter(s.page for s in sentences() for _ in range(s.text.count("MUST")))
+    written = Counter({path.stem: path.read_text("utf-8").count("MUST") for path in list_spec_pages()})
+    read = Counter(s.page for s in list_spec_sentences() for _ in range(s.text.count("MUST")))
     assert {page: count for page, count in read.items() if count} == {p: c for p, c in written.items() if c}

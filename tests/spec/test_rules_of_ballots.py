@@ -16,9 +16,9 @@ from comity.protocol.exchange.frames import OfferFrame, decode_request
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
+from memory_coalition import ENGINES, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
 from memory_store import MemoryStore
-from next_epochs import commits, successor
-from world import ENGINES, INSTITUTE, NORTH, SOUTH, START, World
+from next_epochs import build_next_epoch, sign_ballot_commits
 
 ONE, OTHER = b"1" * 32, b"2" * 32
 THREE = (NORTH, SOUTH, INSTITUTE)
@@ -52,9 +52,9 @@ def test_a_lock_is_left_for_what_a_quorum_has_prepared_since(prepared: int, *, a
 
 
 def test_who_has_committed_the_next_epoch_votes_no_more() -> None:
-    world = World(ballots=True)
-    epoch = successor(world, START, signers=THREE, certificate="ballot")
-    world.tell(*commits(world, epoch, (NORTH,)))
+    world = MemoryCoalition(ballots=True)
+    epoch = build_next_epoch(world, START, signers=THREE, certificate="ballot")
+    world.distribute_records(*sign_ballot_commits(world, epoch, (NORTH,)))
     tracked = world.decide(world[SOUTH].intent("patients"))
     assert tracked.declined == {NORTH: "epoch_changing"}
     assert tracked.status == "permitted", "the other three are a quorum"
@@ -79,7 +79,7 @@ class Voice:
     """The node of one member, with a draft that three of four members have signed."""
 
     def __init__(self, restored_at: int = 0) -> None:
-        self.world, self.clock, self.store = World(ballots=True), ManualClock(START), Watched()
+        self.world, self.clock, self.store = MemoryCoalition(ballots=True), ManualClock(START), Watched()
         self.store.mark_as_copy(restored_at)
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]
@@ -87,7 +87,9 @@ class Voice:
             identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
         )
         self.core.admit_records(self.world.common)
-        self.core.epoch_chooser.add_draft(successor(self.world, START, signers=THREE, certificate="ballot"))
+        self.core.epoch_chooser.add_draft(
+            build_next_epoch(self.world, START, signers=THREE, certificate="ballot")
+        )
 
     def says(self) -> list[SignedRecord]:
         """All that it says in ballots during a turn of every member."""

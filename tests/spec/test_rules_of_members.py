@@ -27,17 +27,23 @@ from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.serialization.envelope import assemble_record
 from comity.steps.evidence import measurement
 from comity.steps.evidence.measurement import measure_code, measure_context
-from command_line import comity
-from houses import card_of, found, hand_of, make_member, short_folder
-from next_epochs import successor
-from world import ENGINES, NORTH, SOUTH, START, World
+from command_line import run_comity
+from in_process_nodes import (
+    create_coalition,
+    create_member,
+    create_short_temp_dir,
+    create_signing_context,
+    read_node_card,
+)
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from next_epochs import build_next_epoch
 
 INSTITUTE = "institute.example"
 
 
 @pytest.fixture
 def place() -> Generator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
@@ -45,9 +51,9 @@ def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 
     """A draft of the next epoch, with one member more, drafted and signed by the home."""
     folder = place / name.partition(".")[0]
     if not folder.exists():
-        make_member(place, name)
+        create_member(place, name)
     out = place / f"{by.name}-{folder.name}.toml"
-    said = comity(
+    said = run_comity(
         *("coalition", "admit", folder / "card.toml", "--home", by, "--out", out, *more, "--json"),
         status=status,
     )
@@ -55,26 +61,26 @@ def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 
 
 
 def refusal_to_sign(home: NodeDirectory, draft: Path) -> str:
-    refused = comity("coalition", "sign", draft, "--home", home.path, "--yes", "--json", status=2)
+    refused = run_comity("coalition", "sign", draft, "--home", home.path, "--yes", "--json", status=2)
     return refused.json["error"]["message"]
 
 
 @pytest.mark.slow
 def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
     first, second = (admitted(place, north.path, name) for name in (INSTITUTE, "board.example"))
     for _ in range(2):
-        comity("coalition", "sign", first, "--home", south.path, "--yes")
+        run_comity("coalition", "sign", first, "--home", south.path, "--yes")
     before = second.read_text()
     assert "only one draft of each epoch" in refusal_to_sign(south, second)
     assert second.read_text() == before
     # Nor does it draft one of its own then, by whichever command; nothing is written.
     assert "only one draft of each epoch" in admitted(place, south.path, "board.example", status=2)
-    comity("policy", "template", place / "site")
+    run_comity("policy", "template", place / "site")
     published = ("policy", "publish", place / "site/policy.toml", "--out", place / "c.toml", "--json")
-    refused = comity(*published, "--home", south.path, status=2)
+    refused = run_comity(*published, "--home", south.path, status=2)
     assert "only one draft of each epoch" in refused.json["error"]["message"]
     assert not (place / "c.toml").exists()
     # Whose note is damaged signs nothing.
@@ -85,7 +91,7 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
 @pytest.mark.slow
 def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None:
     """It may draft anew itself."""
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     theirs = admitted(place, homes[SOUTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, "board.example")
@@ -97,11 +103,13 @@ def in_the_name_of(
 ) -> Path:
     """A draft of the next epoch whose header names one home as its author. It leaves no note there."""
     held = read_coalition_file(author.coalition)
-    card = card_of(make_member(place, name))
-    hand = hand_of(author).load_organization_identity(None, held.coalition)
+    card = read_node_card(create_member(place, name))
+    hand = create_signing_context(author).load_organization_identity(None, held.coalition)
     file = draft_next_epoch(held, hand, now(), cards=[card])
     assert file.draft is not None
-    draft = add_signature(file.draft, hand_of(signer).load_organization_identity(None, held.coalition).signer)
+    draft = add_signature(
+        file.draft, create_signing_context(signer).load_organization_identity(None, held.coalition).signer
+    )
     if not author_signs:
         others = tuple(each for each in draft.signatures if each.key != hand.signer.key_id)
         draft = assemble_record(draft.header_bytes, draft.body_bytes, others)
@@ -113,12 +121,12 @@ def in_the_name_of(
 @pytest.mark.slow
 def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
     """Both name their signer as author, and are signed with its key, elsewhere. It signs the first, and no second."""
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
     one, other = (
         in_the_name_of(place, north, south, name, author_signs=True) for name in (INSTITUTE, "board.example")
     )
-    comity("coalition", "sign", one, "--home", north.path, "--yes")
+    run_comity("coalition", "sign", one, "--home", north.path, "--yes")
     assert "only one draft of each epoch" in refusal_to_sign(north, other)
     # Nor does it draft another then: that it drafted the first is what the file says.
     assert "only one draft of each epoch" in admitted(place, north.path, "board.example", status=2)
@@ -126,12 +134,12 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
 
 def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None:
     """What it drafted before it signs no more."""
-    north = found(place, (NORTH, SOUTH))[NORTH]
+    north = create_coalition(place, (NORTH, SOUTH))[NORTH]
     first = admitted(place, north.path, INSTITUTE)
-    comity("coalition", "sign", first, "--home", north.path, "--yes")
+    run_comity("coalition", "sign", first, "--home", north.path, "--yes")
     second = admitted(place, north.path, "board.example")
     assert "only one draft of each epoch" in refusal_to_sign(north, first)
-    comity("coalition", "sign", second, "--home", north.path, "--yes")
+    run_comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
 @pytest.mark.mostly_slow(3)
@@ -140,10 +148,10 @@ def test_the_note_is_on_disk_before_a_signature_leaves(
     place: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     """And where it cannot be kept, none does."""
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     south, out = homes[SOUTH], place / "out.toml"
     drafted = in_the_name_of(place, homes[NORTH], homes[NORTH], INSTITUTE, author_signs=True)
-    comity("policy", "template", place / "site")
+    run_comity("policy", "template", place / "site")
     arguments = {
         "sign": ("coalition", "sign", drafted, "--yes"),
         "admit": ("coalition", "admit", place / "institute/card.toml"),
@@ -160,17 +168,17 @@ def test_the_note_is_on_disk_before_a_signature_leaves(
     for module in (coalition_file, coalition_sign):
         monkeypatch.setattr(module, "write_coalition", write)
     south.signed_successors.mkdir()
-    refused = comity(*arguments, "--home", south.path, "--out", out, "--json", status=2)
+    refused = run_comity(*arguments, "--home", south.path, "--out", out, "--json", status=2)
     assert "signed-successors.json" in refused.json["error"]["message"]
     assert not written
     assert not out.exists()
     south.signed_successors.rmdir()
-    comity(*arguments, "--home", south.path, "--out", out)
+    run_comity(*arguments, "--home", south.path, "--out", out)
     assert written == [out]
 
 
 def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
     forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
     for home in (north, south):
@@ -180,7 +188,7 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
 
 @pytest.mark.slow
 def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    north = found(place, (NORTH, SOUTH))[NORTH]
+    north = create_coalition(place, (NORTH, SOUTH))[NORTH]
     file = read_coalition_file(admitted(place, north.path, INSTITUTE))
     free: list[bool] = []
 
@@ -202,8 +210,8 @@ def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pyt
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) -> None:
     """All signed both, which none may. A reader that has one never has the other, in whichever order they come."""
-    world = World((NORTH, SOUTH))
-    both = [successor(world, START + number) for number in (0, 1)]
+    world = MemoryCoalition((NORTH, SOUTH))
+    both = [build_next_epoch(world, START + number) for number in (0, 1)]
     holdings = RecordSet(ENGINES)
     holdings.adopt_epoch(world.genesis)
     taken, other = (both[number] for number in order)
@@ -215,10 +223,10 @@ def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) 
 
 
 def test_no_certificate_has_one_key_for_records_and_connections(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH))
-    card = card_of(homes[NORTH])
+    homes = create_coalition(place, (NORTH, SOUTH))
+    card = read_node_card(homes[NORTH])
     assert card.transport_key != card.node_key.value
-    author = hand_of(homes[NORTH]).load_organization_identity(
+    author = create_signing_context(homes[NORTH]).load_organization_identity(
         None, read_coalition_file(homes[NORTH].coalition).coalition
     )
     one = dataclasses.replace(card, transport_key=card.node_key.value)

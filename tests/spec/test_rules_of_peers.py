@@ -11,8 +11,8 @@ from libp2p.pubsub.pb import rpc_pb2
 from comity.gossip.libp2p_admission import SEQUENCE_BYTES, SIGNATURE_BYTES
 from comity.gossip.libp2p_host import derive_peer_id
 from comity.protocol.limits import NOTICE_BYTES_MAX
-from ears import TOPIC, echo, port
-from roads import DEADLINE_S, Road, key_of
+from gossip_listeners import TOPIC, echo_payload, get_gossip
+from transport_harness import DEADLINE_S, TransportHarness, derive_public_key
 
 pytestmark = pytest.mark.trio
 
@@ -23,20 +23,22 @@ FLOOD = 10_000
 
 async def admission_of_north(nursery: trio.Nursery) -> Any:
     """What a node that knows two others looks at further."""
-    road = Road("noise", nursery)
-    north, south, east = [await road.start(name, echo, topic=TOPIC) for name in ("north", "south", "east")]
+    road = TransportHarness("noise", nursery)
+    north, south, east = [
+        await road.start(name, echo_payload, topic=TOPIC) for name in ("north", "south", "east")
+    ]
     north.transport.set_peers([south.peer, east.peer])
     south.transport.set_peers([north.peer])
-    await north.sees(south)
+    await north.wait_for_peer(south)
     with trio.fail_after(DEADLINE_S):
-        while port(north).running is None:
+        while get_gossip(north).running is None:
             await trio.lowlevel.checkpoint()
-    return port(north)._admission
+    return get_gossip(north)._admission
 
 
 def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
     return rpc_pb2.Message(
-        from_id=derive_peer_id(key_of(author)).to_bytes(),
+        from_id=derive_peer_id(derive_public_key(author)).to_bytes(),
         data=bytes(size),
         seqno=bytes(SEQUENCE_BYTES),
         signature=bytes(SIGNATURE_BYTES),
@@ -81,7 +83,7 @@ async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) 
 async def test_who_forwards_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
     """What is not signed by its author is counted against the forwarder, and against nobody else."""
     admission = await admission_of_north(nursery)
-    south, east = derive_peer_id(key_of("south")), derive_peer_id(key_of("east"))
+    south, east = derive_peer_id(derive_public_key("south")), derive_peer_id(derive_public_key("east"))
     flood = [admission.try_acquire_forwarder_quota(south) for _ in range(FLOOD)]
     assert flood[0]
     assert sum(flood) < FLOOD / 2

@@ -20,17 +20,30 @@ from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind
 from comity.protocol.errors import DecodeError
-from next_epochs import successor
-from policy_worlds import REQUEST
-from spec_sentences import sentences
-from world import NORTH, RULES, SOUTH, START, World, digest_of, policy_body, write_exact
+from memory_coalition import (
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    MemoryCoalition,
+    build_policy_body,
+    hash_body,
+    sign_with_own_salt,
+)
+from next_epochs import build_next_epoch
+from policy_requests import REQUEST
+from spec_sentences import list_spec_sentences
 
 PERMIT = '@id("a") permit (principal, action, resource);'
 
 
 def forbidden_ranges() -> list[tuple[int, int]]:
     """The code points that policy.md section 2.2 lists, as first and last."""
-    (said,) = [s.text for s in sentences() if s.page == "policy" and "A text MUST NOT hold any of" in s.text]
+    (said,) = [
+        s.text
+        for s in list_spec_sentences()
+        if s.page == "policy" and "A text MUST NOT hold any of" in s.text
+    ]
     listed = said.partition(";")[0]
     found = re.findall(r"U\+([0-9A-F]{4,6})(?: to U\+([0-9A-F]{4,6}))?", listed)
     return [(int(first, 16), int(last or first, 16)) for first, last in found]
@@ -98,7 +111,7 @@ def test_min_group_rows_has_rows_and_perhaps_a_column(parameters: str, sound: bo
 
 def test_rules_of_an_owner_are_looked_at_when_they_arrive() -> None:
     """One rule that breaks a rule is enough; the record is not held, and counts for nothing."""
-    world = World((NORTH, SOUTH))
+    world = MemoryCoalition((NORTH, SOUTH))
     sound = world[SOUTH].owner_policy(rules=PERMIT)
     broken = world[SOUTH].owner_policy(2, rules=PERMIT + PERMIT)
     holdings = world[NORTH].holdings
@@ -112,15 +125,15 @@ def test_rules_of_an_owner_are_looked_at_when_they_arrive() -> None:
 
 def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
     """The policy came before the epoch that names it, when it bound nobody and nobody looked at it."""
-    world = World((NORTH, SOUTH))
+    world = MemoryCoalition((NORTH, SOUTH))
     north = world[NORTH]
-    bad = policy_body(rules=RULES + "nonsense")
-    record = write_exact(north.owner, "policy", bad)
-    world.tell(record)
+    bad = build_policy_body(rules=RULES + "nonsense")
+    record = sign_with_own_salt(north.owner, "policy", bad)
+    world.distribute_records(record)
     tracked = world.decide(north.intent("plain/a"))
     assert tracked.status == "permitted"
     for name in (NORTH, SOUTH):
-        world[name].holdings.adopt_epoch(successor(world, START, policies=(digest_of(bad),)))
+        world[name].holdings.adopt_epoch(build_next_epoch(world, START, policies=(hash_body(bad),)))
         assert world[name].holdings.get_governance() is None
     ask = north.holdings.get(tracked.ask.id)
     assert ask is not None

@@ -23,7 +23,7 @@ from comity.protocol.serialization.envelope import (
     build_body_reference,
     encode_header,
 )
-from specimens import key, specimens
+from sample_records import build_sample_records, derive_sample_key
 
 BOUNDS = {
     "vote": VOTE_BYTES_MAX,
@@ -36,14 +36,16 @@ BOUNDS = {
 
 def of_size(kind: str, size: int) -> SignedRecord:
     """The golden record of a kind with an unknown field, so that its body has so many bytes."""
-    record = specimens()[kind]
+    record = build_sample_records()[kind]
     body: Any = decode_value(record.body_bytes or b"", BODY_BYTES_MAX)
     room = size - len(encode({**body, "zzz": bytes(70_000)})) + 70_000
     data = pack({**body, "zzz": bytes(room)}) if room > 65_535 else pack({**body, "zzz": bytes(room + 2)})
     assert len(data) == size
     header = msgspec.structs.replace(record.header, body=build_body_reference(data))
     header_bytes = encode_header(header)
-    return assemble_record(header_bytes, data, (sign_header(header_bytes, key(record.header.member)),))
+    return assemble_record(
+        header_bytes, data, (sign_header(header_bytes, derive_sample_key(record.header.member)),)
+    )
 
 
 @pytest.mark.parametrize("kind", BOUNDS)

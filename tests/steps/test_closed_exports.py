@@ -23,10 +23,19 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.lifecycle import exports
 from comity.steps.node_access.node_location import read_project_policies
-from command_line import comity as command
-from dagster_runs import failure
-from studies import INSTITUTE, NORTH, backup, eventually, founding_in, policy, restore, studies
-from warehouse_clinic import CODE, materialize, running_clinic, step
+from command_line import run_comity as command
+from dagster_runs import get_step_failure
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    back_up_node,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    use_founding_edition,
+    wait_until_truthy,
+)
+from warehouse_clinic import CODE, materialize_governed, open_step, run_warehouse_clinic
 
 pytestmark = pytest.mark.xdist_group("closed_exports")
 NUMBERS = range(60)
@@ -47,7 +56,7 @@ when { resource.column_class == "personal" && context.tier < 3 && resource.asset
 
 
 def closed(entries, more=CLASSES):
-    return 'closed = ["outgoing"]\n' + policy(
+    return 'closed = ["outgoing"]\n' + build_policy_toml(
         {f"*/{name}": lines for name, lines in entries.items()}, more=more
     )
 
@@ -82,14 +91,14 @@ ENTRIES = {
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_clinic(closed(ENTRIES), PERSONAL_RULE + FOR_AGENTS) as north:
+    with run_warehouse_clinic(closed(ENTRIES), PERSONAL_RULE + FOR_AGENTS) as north:
         write(north, "people", PEOPLE)
         make(north, "staged", "people", lambda people: people.rename(columns={"holder": "login"}))
         yield north
 
 
 def write(node, name, table, inputs=(), **options):
-    with step(node, inputs=list(inputs), outputs=[name], store=node.home / "data", **options) as block:
+    with open_step(node, inputs=list(inputs), outputs=[name], store=node.home / "data", **options) as block:
         tables = [block.read(source) for source in inputs]
         block.write(name, table(*tables) if callable(table) else table)
     return pd.read_parquet(node.home / "data" / f"{name}.parquet")
@@ -339,7 +348,7 @@ def test_an_asset_with_personal_columns_that_nothing_reads_is_listed(node):
 
 
 def test_a_block_that_writes_a_file_itself_is_warned_of(node, tmp_path, caplog):
-    with step(node, outputs=["wards"], store=node.home / "data") as block:
+    with open_step(node, outputs=["wards"], store=node.home / "data") as block:
         PEOPLE.to_csv(tmp_path / "all.csv")
         block.write("wards", PEOPLE)
     assert re.search(
@@ -360,8 +369,8 @@ def shipping(node, source, sent, *, annotated=True, name="upload", **options):
     upload.__annotations__ = {"return": None} if annotated else {}
     prefix = {} if "group_name" in options else {"key_prefix": "shipped"}
     sending = dg.asset(name=name, ins={"given": dg.AssetIn(source)}, **prefix, **options)(upload)
-    result = materialize(node, [table, sending])
-    return "" if result.success else failure(result, sending.op.name)[0]
+    result = materialize_governed(node, [table, sending])
+    return "" if result.success else get_step_failure(result, sending.op.name)[0]
 
 
 @pytest.mark.parametrize("annotated", [True, False])
@@ -444,7 +453,7 @@ def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_el
         r"sheet is not declared as an export, .*: to_csv in test_closed_exports.py:\d+\.", in_file
     )
     assert not warnings(closed(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'}))
-    assert not warnings(policy({"*/**": "internal"}))
+    assert not warnings(build_policy_toml({"*/**": "internal"}))
 
 
 def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
@@ -469,28 +478,34 @@ def test_the_group_of_an_asset_is_a_sign(node):
 
 @pytest.mark.slow
 def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], policy({"*/out": "outgoing", "*/**": "internal"}), PERSONAL_RULE)
+        here.create_coalition(
+            "home", [north], build_policy_toml({"*/out": "outgoing", "*/**": "internal"}), PERSONAL_RULE
+        )
         assert list(write(north, "out", PEOPLE)) == list(PEOPLE)
         assert "out is an open export, so every column is exported unless a rule matches it" in caplog.text
         assert "run `comity policy review`" in caplog.text
-        here.change("home", [north], closed({"out": keeping("id"), "**": "internal"}, ""), PERSONAL_RULE)
+        here.change_policy(
+            "home", [north], closed({"out": keeping("id"), "**": "internal"}, ""), PERSONAL_RULE
+        )
         with pytest.raises(comity.InputMissing, match="Affected columns: email, holder, ward"):
             make(north, "reader", "out")
         caplog.clear()
         assert list(write(north, "out", PEOPLE)) == ["id"]
         assert "open export" not in caplog.text
-        restore(here, north, backup(north))
+        restore_node(here, north, back_up_node(north))
         assert states(north, "out")[1]["ward"] == "undecided"
 
 
 @pytest.mark.slow
 def test_no_export_begins_until_a_restore_is_confirmed():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], closed({"wards": keeping("ward"), "**": "internal"}), PERSONAL_RULE)
-        restore(here, north, backup(north))
+        here.create_coalition(
+            "home", [north], closed({"wards": keeping("ward"), "**": "internal"}), PERSONAL_RULE
+        )
+        restore_node(here, north, back_up_node(north))
         write(north, "people", PEOPLE)
         with pytest.raises(comity.StepRefused, match="confirm the restore") as raised:
             make(north, "wards", "people")
@@ -501,7 +516,7 @@ def test_no_export_begins_until_a_restore_is_confirmed():
 
 @pytest.mark.slow
 def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
-    with running_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
         assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]
         with pytest.raises(comity.WriteRefused, match="`email` contains 60 email addresses"):
             write(north, "out", PEOPLE)
@@ -509,7 +524,7 @@ def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
 
 @pytest.mark.slow
 def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
-    with running_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
         with pytest.raises(comity.StepRefused, match=r"to_partner looks like an export \(the word"):
             write(north, "to_partner", PEOPLE)
         assert states(north, "to_partner") == ("unplaced", {})
@@ -518,21 +533,21 @@ def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
 
 @pytest.mark.slow
 def test_audit_mode_notes_the_columns_and_withholds_nothing():
-    with running_clinic(closed({"out": "outgoing", "**": "internal"}), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(closed({"out": "outgoing", "**": "internal"}), PERSONAL_RULE) as north:
         north.comity("audit-mode", "start", "*/**")
 
         @dg.asset
         def out() -> pd.DataFrame:
             return PEOPLE
 
-        assert materialize(north, [out]).output_for_node("out").equals(PEOPLE)
+        assert materialize_governed(north, [out]).output_for_node("out").equals(PEOPLE)
         (export,) = north.reader().list_exports().exports
         assert [column.shape.contact for column in export.columns] == ["", "e-mail addresses", "", ""]
 
 
 @pytest.mark.slow
 def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, caplog):
-    with studies() as here:
+    with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {
             "narrower": keeping("id", more='keep_personal = ["holder"]'),
@@ -540,7 +555,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
             "only_in_study": keeping("id"),
             "**": "internal",
         }
-        here.found("home", [north], closed(at_home), PERSONAL_RULE)
+        here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
         lines = 'keep_personal = ["holder"]'
         in_study = {
             "narrower": keeping("id"),
@@ -548,7 +563,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
             "only_in_study": keeping("id", "ward"),
             "result": keeping("id", "holder", more='plain = ["holder"]'),
         }
-        here.found("study", [north, institute], closed(in_study), PERSONAL_RULE)
+        here.create_coalition("study", [north, institute], closed(in_study), PERSONAL_RULE)
         write(north, "people", PEOPLE.drop(columns="email"))
         assert list(make(north, "shared", "people")) == ["id", "holder"]
         assert list(make(north, "narrower", "people")) == ["id"]
@@ -569,24 +584,26 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
             "--coalition",
             "study",
         )
-        eventually(lambda: institute.reader().list_owner_policies())
+        wait_until_truthy(lambda: institute.reader().list_owner_policies())
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id"]
 
 
 @pytest.mark.slow
 def test_the_review_with_partners_keeps_a_masked_column_in_the_export():
-    with studies() as here:
+    with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {"shared": keeping("id", more='mask = { email = "hidden" }'), "**": "internal"}
-        here.found("home", [north], closed(at_home), PERSONAL_RULE)
-        here.found("study", [north, institute], in_study := closed({"shared": "outgoing"}), PERSONAL_RULE)
+        here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
+        here.create_coalition(
+            "study", [north, institute], in_study := closed({"shared": "outgoing"}), PERSONAL_RULE
+        )
         write(north, "people", PEOPLE)
         refusal(north, "shared", "people")
-        file = here.site("study", in_study, PERSONAL_RULE) / "policy.toml"
+        file = here.write_policy_files("study", in_study, PERSONAL_RULE) / "policy.toml"
         review = ("policy", "review", "--check", "--policy", file, "--coalition", "study")
         (export,) = north.comity(*review, status=1)["undecided"]
         assert {column["name"]: column["decision"] for column in export["columns"]}["email"] == "mask"
-        here.change(
+        here.change_policy(
             "study",
             [north, institute],
             closed({"shared": keeping("id", more='mask = ["email"]')}),
@@ -599,12 +616,12 @@ def test_the_review_with_partners_keeps_a_masked_column_in_the_export():
 
 @pytest.mark.slow
 def test_an_older_coalition_is_told_to_upgrade():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        with founding_in(Edition.FIFTH):
-            here.found("home", [north], policy({"*/**": "internal"}), PERSONAL_RULE)
-        site = here.site("home", closed({"out": keeping("id")}), PERSONAL_RULE)
-        text = north.says("policy", "publish", "--policy", site / "policy.toml", status=2)
+        with use_founding_edition(Edition.FIFTH):
+            here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), PERSONAL_RULE)
+        site = here.write_policy_files("home", closed({"out": keeping("id")}), PERSONAL_RULE)
+        text = north.run_for_output("policy", "publish", "--policy", site / "policy.toml", status=2)
         assert re.search(
             r"requires a coalition upgrade: it uses `keep` or `closed`.*comity\s+coalition\s+upgrade",
             text,
@@ -622,16 +639,16 @@ MODELS = {
 
 @pytest.mark.slow
 def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_personal_ones(tmp_path, monkeypatch):
-    dbt_locations.fork_dbt(monkeypatch)
+    dbt_locations.use_forked_dbt(monkeypatch)
     # A step in audit mode asks dbt for its version, as it does without Comity.
     monkeypatch.setattr(dbt_locations.resource, "check_output", subprocess.check_output, raising=False)
     manifest = dbt_locations.write_project(tmp_path, MODELS)
 
     def run(north):
-        project = dbt_locations.definitions(manifest)
-        return materialize(north, list(project.assets), resources=project.resources)
+        project = dbt_locations.build_dbt_definitions(manifest)
+        return materialize_governed(north, list(project.assets), resources=project.resources)
 
-    with running_clinic(closed(ENTRIES), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(closed(ENTRIES), PERSONAL_RULE) as north:
         north.comity("audit-mode", "start", "*/**")
         assert run(north).success
         assert states(north, "wards") == ("listed", {"id": "kept", "holder": "withheld", "ward": "kept"})
@@ -639,6 +656,6 @@ def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_persona
         result = run(north)
         made = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
         assert (result.success, made) == (False, {"given", "wards"})
-        assert "`mask`, `keep_personal`, or `plain`" in north.says("why", "only_personal")
-        assert "only at build time" in north.says("why", "wards")
-        assert "only at build time" not in north.says("why", "given")
+        assert "`mask`, `keep_personal`, or `plain`" in north.run_for_output("why", "only_personal")
+        assert "only at build time" in north.run_for_output("why", "wards")
+        assert "only at build time" not in north.run_for_output("why", "given")

@@ -19,8 +19,19 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.protocol.decision_inputs.editions import Edition
 from comity.steps.lifecycle.second_intent import _is_less_restrictive
-from scripted import _CODE, NO_NAMES, copy, files, make
-from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
+from script_clinic import _CODE, NO_NAMES, read_all_files, run_copy_step, run_source_step
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    run_study_harness,
+    use_founding_edition,
+)
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -45,21 +56,21 @@ ENTRIES = {
 MASKED = '@mode("restrict") @reason("masked") @obliges("{}")'
 RULES = (
     NO_NAMES
-    + on("own/by_name", MASKED.format("fixed(columns=email, value=hidden)"))
-    + on("own/by_class", MASKED.format("pseudonym(class=identifier)"))
-    + on("own/open*", MASKED.format("fixed(class=identifier, text=not_x0020_shown)"))
-    + on("own/hashed*", MASKED.format("pseudonym(class=identifier)"))
-    + on("own/pairs", MASKED.format("min_group_rows(columns=days|sex, rows=3)"))
-    + on("own/listed", MASKED.format("pseudonym(columns=email)"))
-    + on("out/approved", DEFERRED, APPROVED)
+    + build_asset_rule("own/by_name", MASKED.format("fixed(columns=email, value=hidden)"))
+    + build_asset_rule("own/by_class", MASKED.format("pseudonym(class=identifier)"))
+    + build_asset_rule("own/open*", MASKED.format("fixed(class=identifier, text=not_x0020_shown)"))
+    + build_asset_rule("own/hashed*", MASKED.format("pseudonym(class=identifier)"))
+    + build_asset_rule("own/pairs", MASKED.format("min_group_rows(columns=days|sex, rows=3)"))
+    + build_asset_rule("own/listed", MASKED.format("pseudonym(columns=email)"))
+    + build_asset_rule("out/approved", DEFERRED, APPROVED)
 )
 
 
 @pytest.fixture(scope="module")
 def running():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], policy(ENTRIES), RULES)
+        here.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
         yield north
 
 
@@ -71,7 +82,7 @@ def north(running, tmp_path, monkeypatch):
 def working_at(member, folder, monkeypatch):
     monkeypatch.chdir(folder)
     monkeypatch.setenv("COMITY_HOME", str(member.home))
-    make("patients", PEOPLE)
+    run_source_step("patients", PEOPLE)
     return member
 
 
@@ -100,9 +111,9 @@ def stored(name):
 
 
 def verified(member, asset, *coalition):
-    member.says("lineage", "export", asset, "--out", "proof.bundle", "--force", *coalition)
-    member.says("coalition", "roots", "--out", "roots.toml", "--force", *coalition)
-    command_line.comity("verify", "proof.bundle", "--roots", "roots.toml")
+    member.run_for_output("lineage", "export", asset, "--out", "proof.bundle", "--force", *coalition)
+    member.run_for_output("coalition", "roots", "--out", "roots.toml", "--force", *coalition)
+    command_line.run_comity("verify", "proof.bundle", "--roots", "roots.toml")
 
 
 def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
@@ -110,9 +121,9 @@ def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
     assert (list(stored("out/a")), step.versions[0].columns_withheld) == (["days"], ("contact",))
     assert WORDS in caplog.text
     for question in ("out/a", "out/a.contact", "renaming"):
-        assert WORDS in north.says("why", question).splitlines()[0]
-    assert "was withheld" in north.says("why", "out/a.contact")
-    assert not any(b"@mail.example" in data for data in files(north.home).values())
+        assert WORDS in north.run_for_output("why", question).splitlines()[0]
+    assert "was withheld" in north.run_for_output("why", "out/a.contact")
+    assert not any(b"@mail.example" in data for data in read_all_files(north.home).values())
     verified(north, "out/a")
 
 
@@ -120,12 +131,12 @@ def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
 def test_the_class_follows_the_copy_through_later_steps():
     export("own/cleaned", lambda table: table.assign(login=table.pop("email").str.upper()))
     assert list(stored("own/cleaned")) == ["days", "login"]
-    assert copy("own/cleaned", "out/b").versions[0].columns_withheld == ("login",)
+    assert run_copy_step("own/cleaned", "out/b").versions[0].columns_withheld == ("login",)
 
 
 @pytest.mark.usefixtures("north")
 def test_a_class_that_only_the_outputs_entry_gives_counts():
-    make("own/raw", PEOPLE)
+    run_source_step("own/raw", PEOPLE)
     assert export("out/wildcard", source="own/raw").versions[0].columns == ("days",)
     assert export("out/c", source="own/raw").versions[0].columns == ("contact", "days")
 
@@ -161,18 +172,20 @@ def test_an_empty_table_has_the_copies_of_the_run_before(asset):
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
 def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
     asset = in_lake(name, columns=columns)
-    make(asset, renamed(PEOPLE))
+    run_source_step(asset, renamed(PEOPLE))
     for rows in (40, 0):
         with pytest.raises(comity.StepRefused, match="contact"):
             export(asset, lambda table, rows=rows: renamed(table[:rows]))
-    assert "contact" in north.says("node", "prune", "--snapshots", "lake", "--asset", name, status=1)
+    assert "contact" in north.run_for_output(
+        "node", "prune", "--snapshots", "lake", "--asset", name, status=1
+    )
 
 
 @pytest.mark.usefixtures("north")
 def test_a_day_with_one_short_value_or_none_keeps_its_copy():
     export("out/small")
     for value in ("ada", None):
-        make("patients", pd.DataFrame({"email": pd.array([value], "string"), "days": [1]}))
+        run_source_step("patients", pd.DataFrame({"email": pd.array([value], "string"), "days": [1]}))
         assert export("out/small").versions[0].columns == ("days",)
 
 
@@ -196,17 +209,17 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
 
 
 def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
-    make("own/raw", renamed(PEOPLE))
-    copy("own/raw", "out/wildcard")
-    assert "may still be present under another name" in north.says("why", "out/wildcard.email")
+    run_source_step("own/raw", renamed(PEOPLE))
+    run_copy_step("own/raw", "out/wildcard")
+    assert "may still be present under another name" in north.run_for_output("why", "out/wildcard.email")
     export("out/wildcard")
-    assert "may still be present" not in north.says("why", "out/wildcard.email")
+    assert "may still be present" not in north.run_for_output("why", "out/wildcard.email")
 
 
 @pytest.mark.quick
 def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, caplog):
     export("own/listed")
-    assert "with no column named email to mask" in north.says("why", "own/listed")
+    assert "with no column named email to mask" in north.run_for_output("why", "own/listed")
     assert "is NOT masked" in caplog.text
 
 
@@ -214,9 +227,9 @@ def test_a_copy_is_replaced_like_its_source(north):
     for change in (renamed, with_copy):
         export("own/by_name", change)
         assert set(stored("own/by_name").contact) == {"hidden"}
-    assert "was masked" in north.says("why", "own/by_name.contact")
+    assert "was masked" in north.run_for_output("why", "own/by_name.contact")
     export("own/by_name")
-    assert f"has no column named email. {WORDS}" in north.says("why", "own/by_name.email")
+    assert f"has no column named email. {WORDS}" in north.run_for_output("why", "own/by_name.email")
     verified(north, "own/by_name")
     export(comity.Asset("own/by_class", columns=["email", "contact"]), with_copy)
     table = stored("own/by_class")
@@ -234,9 +247,9 @@ def test_addresses_among_remarks_are_refused_each_time_and_keep_their_class_at_h
         with pytest.raises(comity.StepRefused, match="`remark` contains some values from `email`") as refusal:
             export(comity.Asset("out/remarks", columns=columns and [*columns, "days"]), remarks)
     assert refusal.value.codes == ["column_copied"]
-    assert not files("data/out")
+    assert not read_all_files("data/out")
     export("own/remarks", remarks)
-    assert copy("own/remarks", "out/d").versions[0].columns == ("days",)
+    assert run_copy_step("own/remarks", "out/d").versions[0].columns == ("days",)
 
 
 @pytest.mark.usefixtures("north")
@@ -272,30 +285,33 @@ def test_a_table_that_the_block_has_written_with_a_copy_gets_no_record(rows_max,
 
 
 def test_the_record_names_the_version_that_was_read_although_a_newer_one_has_come(north):
-    read = north.version("patients")["actuation"]
-    export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
-    assert north.version("out/late")["inputs"] == [read]
+    read = north.get_latest_version("patients")["actuation"]
+    export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and renamed(table))
+    assert north.get_latest_version("out/late")["inputs"] == [read]
 
 
 def test_why_has_the_last_intent_of_a_second(north):
     for _ in range(8):
         step = export("out/often")
-        newest = north.bridge.submit_step(north.form("out/often", "patients")).intent
+        newest = north.bridge.submit_step(north.build_step_request("out/often", "patients")).intent
         told = {row["intent"]["intent"] for row in north.reader().get_explanation("out/often")["intents"]}
         assert {step.intent, newest} <= told
 
 
 @pytest.mark.quick
 def test_only_the_same_work_can_follow_an_intent(north):
-    form = north.form("out/mine", "patients")
+    form = north.build_step_request("out/mine", "patients")
     first = north.bridge.submit_step(form).intent
-    for other in (replace(form, run="another"), north.form("out/others", "patients", run=form.run)):
+    for other in (
+        replace(form, run="another"),
+        north.build_step_request("out/others", "patients", run=form.run),
+    ):
         with pytest.raises(NodeError, match="follows"):
             north.bridge.submit_step(replace(other, follows=first))
 
 
 def test_a_rerun_continues_the_deferred_second_intent(north):
-    approve, works, errors = officer(north, "home"), [], []
+    approve, works, errors = create_approver(north, "home"), [], []
     for _ in range(3):
         with pytest.raises(comity.StepDeferred) as deferral:
             export("out/approved", lambda table: works.append(1) or renamed(table), wait_max_s=0.3)
@@ -304,7 +320,7 @@ def test_a_rerun_continues_the_deferred_second_intent(north):
             approve(deferral.value.intent)
             assert north.bridge.get_step(deferral.value.intent, 30).permit
     assert errors[0].intent != errors[1].intent == errors[2].intent
-    assert (works, files("data/out")) == ([1], {})
+    assert (works, read_all_files("data/out")) == ([1], {})
     assert WORDS in str(errors[1])
     step = export("out/approved")
     assert (step.intent, step.versions[0].columns) == (errors[1].intent, ("days",))
@@ -318,11 +334,11 @@ def test_a_command_is_compared_with_its_input_file(north):
     Path("first.toml").write_text(f'step = "first"\n{table("outputs.a", "patients", "a")}format = "csv"')
     plan = f'step = "next"\n{table("inputs.a", "patients", "a")}{table("outputs.b", "out/command", "b")}format = "csv"'
     Path("next.toml").write_text(plan)
-    run = partial(command_line.comity, "exec", "--home", north.home, "--intent")
+    run = partial(command_line.run_comity, "exec", "--home", north.home, "--intent")
     run("first.toml", "--", "sh", "-c", 'cp rows.txt "$COMITY_OUTPUT_A"')
     run("next.toml", "--", "sh", "copy.sh")
     assert list(pd.read_csv("b.csv")) == ["days"]
-    assert WORDS in north.says("why", "out/command")
+    assert WORDS in north.run_for_output("why", "out/command")
     Path("copy.sh").write_text(
         '(echo contact; seq -f "note %g" 30; echo p1@mail.example) > "$COMITY_OUTPUT_B"'
     )
@@ -364,7 +380,9 @@ def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
     for name in ("declared", "graph", "child"):
         assert list(stored(f"out/{name}") if is_own else pd.read_pickle(f"data/out/{name}")) == ["days"]  # noqa: S301
     assert "@mail.example" not in str(result.all_events)
-    assert north.version("out/parent")["actuation"] in north.version("out/child")["inputs"]
+    assert (
+        north.get_latest_version("out/parent")["actuation"] in north.get_latest_version("out/child")["inputs"]
+    )
     verified(north, "out/child")
 
 
@@ -372,10 +390,10 @@ def test_a_class_is_masked_in_an_output_without_declared_columns(north):
     export("own/open", lambda table: table.assign(contact=table.email, email_x="other"))
     assert set(stored("own/open").drop(columns="days").to_numpy().flat) == {"not shown"}
     for column in ("contact", "email_x", "days"):
-        assert ("was masked" in north.says("why", f"own/open.{column}")) == (column != "days")
+        assert ("was masked" in north.run_for_output("why", f"own/open.{column}")) == (column != "days")
     verified(north, "own/open")
     export("own/open", lambda table: table[["days"]])
-    assert "with no column in the class identifier to mask" in north.says("why", "own/open")
+    assert "with no column in the class identifier to mask" in north.run_for_output("why", "own/open")
 
 
 @pytest.mark.usefixtures("north")
@@ -401,7 +419,7 @@ def test_a_class_is_masked_in_a_lake(north):
     for _ in range(2):
         export(in_lake("own/open_lake"))
     assert set(pd.read_parquet("lake").contact) == {"not shown"}
-    north.says("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
+    north.run_for_output("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
 
 
 @pytest.mark.quick
@@ -417,20 +435,20 @@ def test_a_class_is_masked_in_a_query():
 
 
 def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
         for name, column, code in (("home", "email", "pseudonym"), ("study", "days", "fixed")):
             entries = {
                 "*/patients": f'health\ncolumn_classes = {{ {name} = ["{column}"] }}',
                 "*/own/**": "internal",
             }
-            rules = '@id("all") permit(principal, action, resource);' + on(
+            rules = '@id("all") permit(principal, action, resource);' + build_asset_rule(
                 "own/*", MASKED.format(f"{code}(class={name})")
             )
-            here.found(name, [north], policy(entries), rules)
+            here.create_coalition(name, [north], build_policy_toml(entries), rules)
         working_at(north, tmp_path, monkeypatch)
-        copy("patients", "own/a")
-        copy("own/a", "own/b")
+        run_copy_step("patients", "own/a")
+        run_copy_step("own/a", "own/b")
         assert stored("own/a").email.str.startswith("p_").all()
         assert stored("own/a").days.isna().all()
         assert stored("own/a").email.equals(stored("own/b").email)
@@ -441,8 +459,8 @@ def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
 def test_small_groups_over_two_columns_are_named(north):
     export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
     assert len(stored("own/pairs")) == 36
-    assert "fewer than 3 rows, grouped by days and sex" in north.says("why", "own/pairs")
-    assert "days, sex  4     5 / f, 6 / m" in north.says("withheld", "own/pairs")
+    assert "fewer than 3 rows, grouped by days and sex" in north.run_for_output("why", "own/pairs")
+    assert "days, sex  4     5 / f, 6 / m" in north.run_for_output("withheld", "own/pairs")
 
 
 @pytest.mark.quick
@@ -452,24 +470,28 @@ def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
         renamed(patients).to_parquet("placed.parquet")
 
     materialized(GovernedFilesIOManager(base="data"), placed)
-    assert "class identifier" in north.says("why", "own/placed.contact")
+    assert "class identifier" in north.run_for_output("why", "own/placed.contact")
 
 
 def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, monkeypatch):
-    rules = NO_NAMES + on("out/sealed", MASKED.format("without_listed(column=days, list=own/list)"))
-    with studies() as here:
+    rules = NO_NAMES + build_asset_rule(
+        "out/sealed", MASKED.format("without_listed(column=days, list=own/list)")
+    )
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], 'sealed = ["health", "released"]\n' + policy(ENTRIES), rules)
-        backup(north)
+        here.create_coalition(
+            "home", [north], 'sealed = ["health", "released"]\n' + build_policy_toml(ENTRIES), rules
+        )
+        back_up_node(north)
         working_at(north, tmp_path, monkeypatch)
-        make(comity.Asset("own/list", subject="days"), pd.DataFrame({"days": [1, 2, 3, 4, 5]}))
+        run_source_step(comity.Asset("own/list", subject="days"), pd.DataFrame({"days": [1, 2, 3, 4, 5]}))
         export("out/sealed", lambda table: here.restart(north) or renamed(table))
-        copy("out/sealed", "own/opened")
+        run_copy_step("out/sealed", "own/opened")
         assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
-        north.says("audit", "--out", "report")
+        north.run_for_output("audit", "--out", "report")
         for words in ("the step returned: contact.", "contact is a copy of email"):
             assert words in Path("report/decisions.jsonl").read_text()
-        command_line.comity("verify", "report", "--roots", "report/roots.toml")
+        command_line.run_comity("verify", "report", "--roots", "report/roots.toml")
 
 
 @pytest.mark.quick
@@ -482,10 +504,12 @@ def test_audit_mode_names_unclassed_columns_by_their_values(north):
     export("own/audit/script", lambda table: table.assign(x=table.email))
     materialized(GovernedFilesIOManager(base="data"), audited)
     assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
-    assert "x (its values look like email addresses)" in north.says("observe", "report")
+    assert "x (its values look like email addresses)" in north.run_for_output("observe", "report")
     assert list(stored("own/audit/script")) == ["email", "days", "x"]
     assert not any(
-        re.search(rb"30 ?1234567", data) for name, data in files(north.home).items() if "store" in name
+        re.search(rb"30 ?1234567", data)
+        for name, data in read_all_files(north.home).items()
+        if "store" in name
     )
 
 
@@ -493,29 +517,31 @@ def test_audit_mode_names_unclassed_columns_by_their_values(north):
 def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
     edition, tmp_path, monkeypatch, caplog
 ):
-    with studies() as here:
+    with run_study_harness() as here:
         north, partner = here.member(NORTH), here.member(INSTITUTE)
-        here.found("home", [north], policy({**CLASSED, "*/**": "internal"}))
-        with founding_in(edition):
-            here.found("study", [north, partner], policy({"*/out/**": "released"}), NO_NAMES)
+        here.create_coalition("home", [north], build_policy_toml({**CLASSED, "*/**": "internal"}))
+        with use_founding_edition(edition):
+            here.create_coalition(
+                "study", [north, partner], build_policy_toml({"*/out/**": "released"}), NO_NAMES
+            )
         working_at(north, tmp_path, monkeypatch)
         for asset in ("out/open", comity.Asset("out/declared", columns=["contact", "days"])):
             assert ("contact" in export(asset).versions[0].columns) == (edition is Edition.FOURTH)
         assert ("comity coalition upgrade --coalition study" in caplog.text) == (edition is Edition.FOURTH)
-        assert WORDS in north.says("why", "out/open")
-        assert not any(b"email" in record.to_bytes() for record in north.records("study", "intent"))
+        assert WORDS in north.run_for_output("why", "out/open")
+        assert not any(b"email" in record.to_bytes() for record in north.list_records("study", "intent"))
         verified(north, "out/open", "--coalition", "study")
         with pytest.raises(comity.InputMissing, match="was materialized after the step read it"):
-            export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
+            export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and renamed(table))
 
 
 @pytest.mark.usefixtures("north")
 def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_earlier_step():
     export("own/twice", with_copy)
-    copy("own/twice", "own/by_name")
+    run_copy_step("own/twice", "own/by_name")
     assert set(stored("own/by_name").contact) == {"hidden"}
     export("out/filled")
-    make("patients", pd.DataFrame({"email": ["ab", "cd", None], "days": 1}))
+    run_source_step("patients", pd.DataFrame({"email": ["ab", "cd", None], "days": 1}))
     assert export("out/filled", lambda table: renamed(table).fillna("-")).versions[0].columns == ("days",)
 
 
@@ -525,15 +551,22 @@ def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_ea
     ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
 )
 def test_pruning_finds_a_copy_that_a_later_policy_withholds(rule, sources, tmp_path, monkeypatch):
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], policy(ENTRIES), NO_NAMES)
+        here.create_coalition("home", [north], build_policy_toml(ENTRIES), NO_NAMES)
         working_at(north, tmp_path, monkeypatch)
         export(in_lake("own/lake", sources=sources))
         pruning = ("node", "prune", "--snapshots", "lake", "--asset", "own/lake")
-        north.says(*pruning)
+        north.run_for_output(*pruning)
         if rule:
-            here.change("home", [north], policy(ENTRIES), NO_NAMES + on("own/lake", MASKED.format(rule)))
+            here.change_policy(
+                "home",
+                [north],
+                build_policy_toml(ENTRIES),
+                NO_NAMES + build_asset_rule("own/lake", MASKED.format(rule)),
+            )
         else:
-            here.change("home", [north], policy(ENTRIES | {"*/own/**": "released"}), NO_NAMES)
-        assert "contact" in north.says(*pruning, status=1)
+            here.change_policy(
+                "home", [north], build_policy_toml(ENTRIES | {"*/own/**": "released"}), NO_NAMES
+            )
+        assert "contact" in north.run_for_output(*pruning, status=1)

@@ -14,16 +14,27 @@ from comity.dagster_bridge import govern
 from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.node.node_dir.config import read_config, write_config
 from comity.steps.node_access.node_location import read_project_policies
-from scripted import copy, make
-from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
+from script_clinic import run_copy_step, run_source_step
+from study_coalitions import (
+    BASE,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    build_asset_rule,
+    build_policy_toml,
+    run_study_harness,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.xdist_group("edited_rules")
 FILE = Path("comity/policy.toml")
 OUTGOING = ("partner_export", "orders_2025", "region_a", "exports/**")
 INTERNAL = ("patients", "partner_exports")
 ENTRIES = {f"*/{name}": "outgoing" for name in OUTGOING} | {f"*/{name}": "internal" for name in INTERNAL}
-POLICY = policy(ENTRIES, more='[column_classes.outgoing]\npersonal = ["email"]\n').partition("\n")[2]
-SHARED = policy({"*/pooled": "internal"})
+POLICY = build_policy_toml(ENTRIES, more='[column_classes.outgoing]\npersonal = ["email"]\n').partition("\n")[
+    2
+]
+SHARED = build_policy_toml({"*/pooled": "internal"})
 DROP = 'drop = ["name"]'
 
 
@@ -37,15 +48,15 @@ def ask(member, *assets, **changes):
 
 @pytest.fixture(scope="module")
 def members():
-    with studies() as here:
+    with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         settings, file = north.home / "node.toml", here.place / "policy.toml"
         write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
         file.write_text(POLICY)
         for member in (north, institute):
-            here.found("home", [member], policy(ENTRIES))
+            here.create_coalition("home", [member], build_policy_toml(ENTRIES))
             member.comity("policy", "publish", "--policy", file, "--yes")
-        here.found("study", [north, institute], SHARED)
+        here.create_coalition("study", [north, institute], SHARED)
         yield north, institute
 
 
@@ -61,27 +72,27 @@ def north(members, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(north, caplog):
-    make("patients", code_root=".")
+    run_source_step("patients", code_root=".")
     assert not caplog.text
     edit(line='drop = ["days"]')
-    make("patients", code_root=".")
+    run_source_step("patients", code_root=".")
     assert "comity/policy.toml has unpublished changes" in caplog.text
     with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`\.$"):
-        copy("patients", "partner_export", code_root=".")
-    assert "drop days" in north.says("why", "partner_export", "--coalition", "home")
+        run_copy_step("patients", "partner_export", code_root=".")
+    assert "drop days" in north.run_for_output("why", "partner_export", "--coalition", "home")
     refused_at = int(time.time())
-    eventually(lambda: int(time.time()) > refused_at)
+    wait_until_truthy(lambda: int(time.time()) > refused_at)
     north.comity("policy", "publish")
-    assert "unpublished changes" not in north.says("why", "partner_export")
-    assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
+    assert "unpublished changes" not in north.run_for_output("why", "partner_export")
+    assert run_copy_step("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
     FILE.write_text(POLICY)
     north.comity("policy", "publish", "--yes")
     edit(line='drop = ["days"]')
     os.utime(FILE, (0, time.time() + 5))
     with pytest.raises(comity.StepRefused, match="drop days"):
-        copy("patients", "partner_export", code_root=".")
+        run_copy_step("patients", "partner_export", code_root=".")
     os.utime(FILE, (0, 0))
-    assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name", "days")
+    assert run_copy_step("patients", "partner_export", code_root=".").versions[0].columns == ("name", "days")
     assert "is out of date" in caplog.text
 
 
@@ -124,7 +135,7 @@ def test_rules_with_partners_only_warn(north):
     (folder / "policy.toml").write_text(SHARED)
     (folder / "policy.cedar").write_text(BASE)
     assert not ask(north, "pooled").warnings
-    (folder / "policy.cedar").write_text(BASE + on("pooled", REFUSED))
+    (folder / "policy.cedar").write_text(BASE + build_asset_rule("pooled", REFUSED))
     answer = ask(north, "pooled")
     assert answer.permit
     assert "publish --coalition study`" in answer.warnings[0]
@@ -155,7 +166,7 @@ def test_a_command_does_not_start(north):
     Path("i.toml").write_text(
         'step = "s"\n[outputs.o]\nasset = "partner_export"\nfile = "partner_export.csv"\nformat = "csv"'
     )
-    result = command_line.comity(
+    result = command_line.run_comity(
         "exec", "--home", north.home, "--intent", "i.toml", "--", "touch", "ran", status=1
     )
     assert "drop name" in result.errors

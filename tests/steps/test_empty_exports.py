@@ -14,9 +14,9 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.steps.tables.column_shapes import compute_column_shapes
-from dagster_runs import failure
-from studies import policy
-from warehouse_clinic import materialize, running_clinic, step
+from dagster_runs import get_step_failure
+from study_coalitions import build_policy_toml
+from warehouse_clinic import materialize_governed, open_step, run_warehouse_clinic
 
 pytestmark = pytest.mark.xdist_group("empty_exports")
 ROWS = pd.DataFrame(
@@ -62,19 +62,19 @@ MANAGERS = {
 @pytest.fixture(scope="module")
 def node():
     entries = {"*/out/**": ENTRY, "*/unlisted": "outgoing", "*/**": "internal"}
-    with running_clinic(f'closed = ["outgoing"]\n{policy(entries)}', PERSONAL_RULE) as north:
+    with run_warehouse_clinic(f'closed = ["outgoing"]\n{build_policy_toml(entries)}', PERSONAL_RULE) as north:
         yield north
 
 
 def write(node, name, table):
-    with step(node, outputs=[name], store=node.home / "data") as block:
+    with open_step(node, outputs=[name], store=node.home / "data") as block:
         block.write(name, table)
 
 
 @pytest.mark.parametrize("shape", EMPTY)
 def test_script_stores_an_empty_export(node, shape):
     write(node, f"out/{shape}", EMPTY[shape])
-    with step(node, inputs=[f"out/{shape}"], outputs=["count"], store=node.home / "data") as block:
+    with open_step(node, inputs=[f"out/{shape}"], outputs=["count"], store=node.home / "data") as block:
         stored = block.read(f"out/{shape}")
         block.write("count", pd.DataFrame({"n": [len(stored)]}))
     assert len(stored) == node.version(f"out/{shape}")["rows"] == 0
@@ -92,8 +92,8 @@ def test_empty_run_between_full_runs_succeeds(node, manager, shape, tmp_path):
         return tables.pop()
 
     for rows in (2, 0, 2):
-        result = materialize(node, [export], resources={"io_manager": MANAGERS[manager](tmp_path)})
-        assert result.success, failure(result, export.op.name)[0]
+        result = materialize_governed(node, [export], resources={"io_manager": MANAGERS[manager](tmp_path)})
+        assert result.success, get_step_failure(result, export.op.name)[0]
         assert node.version(f"out/{manager}_{shape}")["rows"] == rows
 
 
@@ -106,10 +106,10 @@ def test_empty_partition_shares_a_table_with_full_ones(node, shape, order, tmp_p
         return EMPTY[shape] if context.partition_key == "0" else ROWS
 
     for partition in order:
-        result = materialize(
+        result = materialize_governed(
             node, [export], partition=partition, resources={"io_manager": MANAGERS["duckdb"](tmp_path)}
         )
-        assert result.success, failure(result, export.op.name)[0]
+        assert result.success, get_step_failure(result, export.op.name)[0]
 
 
 def test_empty_export_still_needs_an_allowlist(node):

@@ -18,10 +18,10 @@ from comity.dagster_bridge import govern
 from comity.dagster_bridge.projects.table_discovery import discover_tables, trace_columns
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
-from exec_runs import Bench
-from launching import launching
-from studies import INSTITUTE, NORTH, policy, studies
-from warehouse_clinic import step
+from exec_runs import ExecWorkspace
+from launch_gate_project import open_launch_queue
+from study_coalitions import INSTITUTE, NORTH, build_policy_toml, run_study_harness
+from warehouse_clinic import open_step
 
 PEOPLE = pd.DataFrame({"email": [f"zorb{row}@mail.example" for row in range(60)], "ward": ["a", "b"] * 30})
 ENTRIES = {
@@ -35,7 +35,9 @@ ENTRIES = {
 
 
 def format_policy(entries):
-    return 'closed = ["outgoing"]\n' + policy(entries, more='[column_classes]\npersonal = ["*email"]\n')
+    return 'closed = ["outgoing"]\n' + build_policy_toml(
+        entries, more='[column_classes]\npersonal = ["*email"]\n'
+    )
 
 
 POLICY = format_policy(ENTRIES)
@@ -46,15 +48,17 @@ class Project:
 
     def __init__(self, here, folder):
         self.node, self.folder = here.member(NORTH), folder
-        here.found("home", [self.node], POLICY, PERSONAL_RULE)
+        here.create_coalition("home", [self.node], POLICY, PERSONAL_RULE)
         (folder / "comity").mkdir()
-        for file in here.site("home", POLICY, PERSONAL_RULE).glob("policy.*"):
+        for file in here.write_policy_files("home", POLICY, PERSONAL_RULE).glob("policy.*"):
             (folder / "comity" / file.name).write_text(file.read_text())
         (folder / "definitions.py").touch()
         self.review = ("policy", "review", "--policy", folder / "comity/policy.toml")
 
     def write(self, name, table=PEOPLE, inputs=()):
-        with step(self.node, inputs=list(inputs), outputs=[name], store=self.node.home / "data") as block:
+        with open_step(
+            self.node, inputs=list(inputs), outputs=[name], store=self.node.home / "data"
+        ) as block:
             block.write(name, table)
 
     def materialize(self, assets, resources=None, **options):
@@ -77,7 +81,7 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path):
-    with studies() as here:
+    with run_study_harness() as here:
         yield Project(here, tmp_path)
 
 
@@ -250,7 +254,7 @@ def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
 
 @pytest.mark.slow
 def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
-    dbt_locations.fork_dbt(monkeypatch)
+    dbt_locations.use_forked_dbt(monkeypatch)
     out = project.folder
     configs = {
         "settled": f"post_hook=\"copy {{{{ this }}}} to '{out}/a.csv'\"",
@@ -266,7 +270,7 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     }
     files["models/given.sql"] = "select 'ada@mail.example' as email, 'a' as ward"
     files["macros/dump.sql"] = f"{{% macro dump(t) %}} copy {{{{ t }}}} to '{out}/c.csv' {{% endmacro %}}"
-    definitions = dbt_locations.definitions(dbt_locations.write_project(out / "dbt", files))
+    definitions = dbt_locations.build_dbt_definitions(dbt_locations.write_project(out / "dbt", files))
     traced = trace_columns(definitions, discover_tables(definitions))
     assert {tuple(table.selected) for table in traced} == {("email", "ward")}
     log = project.materialize(list(definitions.assets), definitions.resources)
@@ -282,10 +286,10 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
 
 @pytest.mark.slow
 def test_an_entry_in_another_coalition_settles_an_asset(tmp_path, caplog):
-    with studies() as here:
+    with run_study_harness() as here:
         project = Project(here, tmp_path)
-        shared = policy({"*/decided": "internal", "*/joint/**": "internal"})
-        here.found("study", [project.node, here.member(INSTITUTE)], shared, PERSONAL_RULE)
+        shared = build_policy_toml({"*/decided": "internal", "*/joint/**": "internal"})
+        here.create_coalition("study", [project.node, here.member(INSTITUTE)], shared, PERSONAL_RULE)
         for name in ("decided", "joint/people"):
             project.write(name)
         assert find_unclassified(caplog.text) == ["joint/people"]
@@ -294,7 +298,7 @@ def test_an_entry_in_another_coalition_settles_an_asset(tmp_path, caplog):
 
 @pytest.mark.slow
 def test_exec_warns_about_an_unclassified_output(project):
-    bench = Bench(project.folder / "job", project.node.home)
+    bench = ExecWorkspace(project.folder / "job", project.node.home)
     output = '[outputs.made]\nasset = "renamed"\nfile = "own/made.csv"\nformat = "csv"\n'
     bench.intent.write_text(f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n{output}')
     bench.work.write_text("import os\nopen(os.environ['COMITY_OUTPUT_MADE'], 'w').write('email\\na\\n')")
@@ -322,13 +326,13 @@ GOVERN
 @pytest.mark.slow
 def test_a_run_that_passed_the_launch_gate_warns_about_an_unclassified_asset(project):
     line = f'govern(defs, home="{project.node.home}", purpose="study", code_root="{project.folder}")'
-    with launching(project.folder, project.node, line, LAUNCHED) as runs:
+    with open_launch_queue(project.folder, project.node, line, LAUNCHED) as runs:
         run = runs.submit("people", "renamed")
-        runs.turn()
-        assert list(runs.launched) == [run]
-        assert runs.told(run)
+        runs.run_daemon_iterations()
+        assert list(runs.launched_run_ids) == [run]
+        assert runs.list_bridge_messages(run)
         definitions = runpy.run_path(str(project.folder / "launched_definitions.py"))["defs"]
         job = InMemoryJob(definitions.resolve_implicit_global_asset_job_def())
-        assert execute_run(job, runs.run(run), runs.instance).success
+        assert execute_run(job, runs.get_run(run), runs.instance).success
         log = "\n".join(entry.user_message for entry in runs.instance.all_logs(run))
     assert find_unclassified(log) == project.list_unclassified() == ["renamed"]

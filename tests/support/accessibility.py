@@ -7,14 +7,14 @@ from typing import Any
 
 from playwright.sync_api import Page
 
-from machine_tools import ROOT, cannot
+from system_tools import ROOT, skip_or_fail_in_ci
 
 AXE = ROOT / ".venv-axe-core/node_modules/axe-core/axe.min.js"
-PHONES = ((360, "light"), (320, "dark"))
+PHONE_SCREENS = ((360, "light"), (320, "dark"))
 """The widths and colour schemes of a usual run."""
-ALL = tuple((width, scheme) for width in (320, 360, 960) for scheme in ("light", "dark"))
+ALL_SCREENS = tuple((width, scheme) for width in (320, 360, 960) for scheme in ("light", "dark"))
 
-_FAULTS = """async () => {
+_VIOLATIONS_SCRIPT = """async () => {
   const options = { preload: false, resultTypes: ["violations"], rules: { "target-size": { enabled: true } } };
   const { violations } = await axe.run(options);
   const grave = violations.filter((each) => ["serious", "critical"].includes(each.impact));
@@ -28,19 +28,23 @@ _FAULTS = """async () => {
 }"""
 
 
-def faults(page: Page, screens: Sequence[tuple[int, Any]] = PHONES) -> list[str]:
+def find_accessibility_violations(
+    page: Page, screens: Sequence[tuple[int, Any]] = PHONE_SCREENS
+) -> list[str]:
     """The serious and critical faults of the view that is shown, with all folded parts open."""
     if not AXE.exists():
-        cannot("axe-core is not here: scripts/test --all fetches it with npm")
+        skip_or_fail_in_ci("axe-core is not here: scripts/test --all fetches it with npm")
     if not page.evaluate("'axe' in window"):
         page.evaluate(f"() => {{ {AXE.read_text()} }}")
     page.locator("details").evaluate_all("all => all.forEach((each) => { each.open = true })")
-    before, found = page.viewport_size, list[str]()
+    original_viewport, violations = page.viewport_size, list[str]()
     for width, scheme in screens:
         page.set_viewport_size({"width": width, "height": 740})
         page.emulate_media(color_scheme=scheme)
-        found += [f"{page.title()}, {width}, {scheme}: {each[:300]}" for each in page.evaluate(_FAULTS)]
+        violations += [
+            f"{page.title()}, {width}, {scheme}: {each[:300]}" for each in page.evaluate(_VIOLATIONS_SCRIPT)
+        ]
     page.emulate_media(color_scheme="light")
-    if before is not None:
-        page.set_viewport_size(before)
-    return found
+    if original_viewport is not None:
+        page.set_viewport_size(original_viewport)
+    return violations

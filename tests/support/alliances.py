@@ -8,48 +8,51 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from command_line import comity
-from houses import short_folder
-from organizations import Organization
-from ports import free_ports
-from studies import INSTITUTE, Member, Studies, eventually, policy
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from organizations import OrganizationProcess
+from ports import find_free_ports
+from study_coalitions import INSTITUTE, StudyHarness, StudyMember, build_policy_toml, wait_until_truthy
 
-IN_REGION = policy(
+REGION_POLICY = build_policy_toml(
     {
         "*/secret_released": 'released\ncolumns = { secret_ward = "place", age = "plain", days = "plain" }',
         "*/secret_pool": "regional",
     }
 )
-SMALL_GROUPS = """
+SMALL_GROUP_RULE = """
 @id("groups") @mode("restrict") @reason("small_group") @obliges("min_group_rows(column=age, rows=5)")
 forbid(principal, action == Action::"materialize", resource in DataClass::"released");
 """
-ADMITTED = """
+VOUCHER_RULE = """
 @id("admitted") @mode("defer") @reason("not_admitted") @needs("voucher")
 forbid(principal, action == Action::"materialize", resource in DataClass::"pooled") unless { context.input_vouched };
 """
-IN_ALLIANCE = {"*/regional": "pooled", "*/pooled": "pooled", "*/notes": "notes"}
-CLASSES = (
+ALLIANCE_ASSET_CLASSES = {"*/regional": "pooled", "*/pooled": "pooled", "*/notes": "notes"}
+CLASS_MAPPING = (
     'released = "pooled", regional = "pooled", pooled = "pooled", place = "location", location = "location"'
 )
 
 
-class RealStudies(Studies):
+class Libp2pStudyHarness(StudyHarness):
     """Each node is a process, and they talk over libp2p."""
 
     def __init__(self, place: Path, stack: contextlib.ExitStack) -> None:
-        self.place, self._stack, self._ports = place, stack, iter(free_ports(8))
+        self.place, self._stack, self._ports = place, stack, iter(find_free_ports(8))
 
-    def member(self, name: str) -> Member:
-        member, listen = Member(name, self.place / name.partition(".")[0]), f"127.0.0.1:{next(self._ports)}"
-        comity("node", "init", "--member", name, "--listen", listen, "--purpose", "study", member.home)
+    def member(self, name: str) -> StudyMember:
+        member, listen = (
+            StudyMember(name, self.place / name.partition(".")[0]),
+            f"127.0.0.1:{next(self._ports)}",
+        )
+        run_comity("node", "init", "--member", name, "--listen", listen, "--purpose", "study", member.home)
         return member
 
-    def start(self, member: Member) -> None:
-        running = Organization(member.name, member.home)
+    def start(self, member: StudyMember) -> None:
+        running = OrganizationProcess(member.name, member.home)
         self._stack.callback(running.kill)
         running.start()
-        running.ready()
+        running.wait_until_ready()
 
         def kill() -> None:
             running.kill(signal.SIGKILL)
@@ -59,21 +62,23 @@ class RealStudies(Studies):
 
 
 @contextlib.contextmanager
-def real_studies() -> Generator[Studies]:
-    with short_folder() as place, contextlib.ExitStack() as stack:
-        yield RealStudies(place, stack)
+def run_libp2p_studies() -> Generator[StudyHarness]:
+    with create_short_temp_dir() as place, contextlib.ExitStack() as stack:
+        yield Libp2pStudyHarness(place, stack)
 
 
-def recognising(here: Studies, member: Member, coalition: str, classes: str = CLASSES) -> str:
+def build_recognition_entry(
+    here: StudyHarness, member: StudyMember, coalition: str, classes: str = CLASS_MAPPING
+) -> str:
     """The entry of a policy that recognises a coalition, by the roots that one of its members gives."""
     roots = here.place / f"{coalition}-roots.toml"
     member.comity("coalition", "roots", "--out", roots, "--force", "--coalition", coalition)
     return f'[[recognises]]\nroots = "../{roots.name}"\ntier = 1\nclasses = {{ {classes} }}\n'
 
 
-def agree(owner: Member, coalition: str, to: str, asset: str = "*/regional") -> str:
-    words = ("--type", "cross", "--to", to, "--asset", asset, "--coalition", coalition)
-    return owner.comity("transition", "publish", *words)["record"]
+def publish_cross_transition(owner: StudyMember, coalition: str, to: str, asset: str = "*/regional") -> str:
+    options = ("--type", "cross", "--to", to, "--asset", asset, "--coalition", coalition)
+    return owner.comity("transition", "publish", *options)["record"]
 
 
 @dataclass
@@ -81,57 +86,64 @@ class Region:
     """The first member carries."""
 
     name: str
-    members: Sequence[Member]
+    members: Sequence[StudyMember]
 
     @classmethod
-    def founded(cls, here: Studies, name: str, size: int = 3) -> Region:
+    def create(cls, here: StudyHarness, name: str, size: int = 3) -> Region:
         members = [here.member(f"{name}{number}.example") for number in range(size)]
-        here.found(name, members, IN_REGION, SMALL_GROUPS)
+        here.create_coalition(name, members, REGION_POLICY, SMALL_GROUP_RULE)
         return cls(name, members)
 
     @property
-    def carrier(self) -> Member:
+    def carrier(self) -> StudyMember:
         return self.members[0]
 
-    def pool(self) -> None:
+    def pool_released_data(self) -> None:
         """The other clinics release, and the carrier pools that in the region."""
         for member in self.members[1:]:
             member.make("secret_released")
         self.carrier.make("secret_pool", *(f"{each.name}/secret_released" for each in self.members[1:]))
 
-    def agree(self, to: str, asset: str = "*/regional") -> list[str]:
-        said = [agree(each, self.name, to, asset) for each in self.members[1:]]
+    def publish_cross_transitions(self, to: str, asset: str = "*/regional") -> list[str]:
+        record_ids = [publish_cross_transition(each, self.name, to, asset) for each in self.members[1:]]
         for member in self.members:
-            eventually(
+            wait_until_truthy(
                 lambda peer=member: (
-                    {*said} <= {t["transition"] for t in peer.reader(self.name).list_transitions()}
+                    {*record_ids} <= {t["transition"] for t in peer.reader(self.name).list_transitions()}
                 )
             )
-        return said
+        return record_ids
 
 
 @dataclass
 class Alliance:
     id: str
-    institute: Member
+    institute: StudyMember
     regions: Sequence[Region]
     text: str
 
     @classmethod
-    def founded(cls, here: Studies, *regions: Region, rules: str = ADMITTED, later: bool = False) -> Alliance:
+    def create(
+        cls, here: StudyHarness, *regions: Region, rules: str = VOUCHER_RULE, later: bool = False
+    ) -> Alliance:
         """With `later`, the recognition is a change of the alliance's policy."""
         institute, entries = (
             here.member(INSTITUTE),
-            "".join(recognising(here, r.carrier, r.name) for r in regions),
+            "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions),
         )
-        members, text = [institute, *(each.carrier for each in regions)], policy(IN_ALLIANCE, more=entries)
-        founded = here.found("alliance", members, policy(IN_ALLIANCE) if later else text, rules)
+        members, text = (
+            [institute, *(each.carrier for each in regions)],
+            build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entries),
+        )
+        alliance_id = here.create_coalition(
+            "alliance", members, build_policy_toml(ALLIANCE_ASSET_CLASSES) if later else text, rules
+        )
         if later:
-            here.change("alliance", members, text, rules)
-        return cls(founded, institute, regions, text)
+            here.change_policy("alliance", members, text, rules)
+        return cls(alliance_id, institute, regions, text)
 
     @property
-    def members(self) -> list[Member]:
+    def members(self) -> list[StudyMember]:
         return [self.institute, *(each.carrier for each in self.regions)]
 
     @property
@@ -139,23 +151,25 @@ class Alliance:
         return [f"{each.carrier.name}/regional" for each in self.regions]
 
 
-def causes(answer):
+def describe_causes(answer):
     return {each.code: each.in_words() for each in answer.causes}
 
 
-def lacks(member, output, *inputs):
+def find_missing_voucher_causes(member, output, *inputs):
     """The causes of a step that is deferred, once the members have voted."""
-    answer = member.step(output, *inputs, wait_s=0.3)
+    response = member.step(output, *inputs, wait_s=0.3)
     return (
-        causes(answer) if answer.outcome in ("defer", "held") and "voucher_missing" in causes(answer) else {}
+        describe_causes(response)
+        if response.outcome in ("defer", "held") and "voucher_missing" in describe_causes(response)
+        else {}
     )
 
 
-def carried(here, size=2, **how):
+def set_up_carried_asset(here, size=2, **how):
     """One region, whose carrier has made `regional` in an alliance."""
-    north = Region.founded(here, "north", size)
-    alliance = Alliance.founded(here, north, **how)
-    north.pool()
-    agreed = north.agree(alliance.id)
+    north = Region.create(here, "north", size)
+    alliance = Alliance.create(here, north, **how)
+    north.pool_released_data()
+    transition_ids = north.publish_cross_transitions(alliance.id)
     north.carrier.make("regional", "secret_pool")
-    return north, alliance, agreed
+    return north, alliance, transition_ids

@@ -23,67 +23,71 @@ from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from houses import RunningHouse, found, hand_of, inhabited
+from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import NORTH
 from waiting import submit_for_votes
-from world import NORTH
 
-CODE = sha256(b"code").hex()
+CODE_DIGEST = sha256(b"code").hex()
 SOLO = (NORTH,)
 
 
 @asynccontextmanager
-async def solo(place: Path, **options: Any) -> AsyncGenerator[RunningHouse]:
+async def run_solo_node(place: Path, **options: Any) -> AsyncGenerator[InProcessNode]:
     """The node of a coalition of one, with a credential for automation."""
-    homes = found(place, SOLO, **options)
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        yield houses[NORTH]
+    homes = create_coalition(place, SOLO, **options)
+    async with run_connected_nodes(homes) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        yield nodes[NORTH]
 
 
-async def equip(house: RunningHouse, **changes: Any) -> SignedRecord:
+async def publish_automation_credential(house: InProcessNode, **changes: Any) -> SignedRecord:
     """Publish a credential that the node's own key holds."""
-    wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-    record, _ = sign_credential(hand_of(house.home), dataclasses.replace(wish, **changes))
+    credential_options = CredentialOptions(
+        "node/n1", "automation", ("data-steward",), node_key=True, assets=("**",)
+    )
+    record, _ = sign_credential(
+        create_signing_context(house.home), dataclasses.replace(credential_options, **changes)
+    )
     await submit_record(house, record)
     return record
 
 
-async def approver(house: RunningHouse, key: Path, *classes: str) -> str:
+async def create_approver(house: InProcessNode, key: Path, *classes: str) -> str:
     """Make the key of a person who may approve with these classes. Answers with the id of the credential."""
     create_key(key)
     public = key.with_name(f"{key.stem}.pub.json")
-    wish = CredentialOptions(
+    credential_options = CredentialOptions(
         f"person/{key.stem}", "person", classes, public, actions=("approve",), assets=("**",)
     )
-    record, _ = sign_credential(hand_of(house.home), wish)
+    record, _ = sign_credential(create_signing_context(house.home), credential_options)
     await submit_record(house, record)
     return record.id.hex()
 
 
-async def submit_record(house: RunningHouse, record: SignedRecord) -> Any:
-    return await house.ask(lambda client: client.submit_record(record.to_bytes()), "operator")
+async def submit_record(house: InProcessNode, record: SignedRecord) -> Any:
+    return await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
 
 
-def step(output: str, *inputs: str, **changes: Any) -> StepRequest:
-    form = StepRequest(
+def build_step_request(output: str, *inputs: str, **changes: Any) -> StepRequest:
+    request = StepRequest(
         orchestrator="dagster",
         run="run-1",
         step=output,
         job="study",
-        code=CODE,
+        code=CODE_DIGEST,
         outputs=[OutputSpec(output, media_type="text/csv")],
         inputs=[InputSpec(name) for name in inputs],
         wait_s=10.0,
     )
-    return dataclasses.replace(form, **changes)
+    return dataclasses.replace(request, **changes)
 
 
-async def submit(house: RunningHouse, form: StepRequest) -> StepResponse:
-    return await house.ask(lambda client: submit_for_votes(client, form))
+async def submit_step(house: InProcessNode, form: StepRequest) -> StepResponse:
+    return await house.call_api(lambda client: submit_for_votes(client, form))
 
 
-async def make(
-    house: RunningHouse,
+async def materialize_output(
+    house: InProcessNode,
     answer: StepResponse,
     content: bytes,
     media_type: str = "text/csv",
@@ -93,10 +97,10 @@ async def make(
 ) -> str:
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
-    started = await house.ask(
+    started = await house.call_api(
         lambda client: client.start_output(StartRequest(answer.intent, output.asset, copies=copies))
     )
-    form = MaterializationRequest(
+    request = MaterializationRequest(
         intent=answer.intent,
         start=started.start,
         asset=output.asset,
@@ -108,32 +112,34 @@ async def make(
         salted=output.asset in answer.salted,
         columns_withheld=withheld,
     )
-    made = await house.ask(lambda client: client.record_materialization(form))
-    return made.sidecar
+    recorded = await house.call_api(lambda client: client.record_materialization(request))
+    return recorded.sidecar
 
 
-async def released(house: RunningHouse) -> str:
+async def materialize_released_asset(house: InProcessNode) -> str:
     """`patients`, and `released` from it. Answers with the sidecar of the latter."""
-    await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
-    answer = await submit(house, step("released", "patients", purpose="survival_study"))
-    assert answer.outcome == "restrict", answer
-    return await make(house, answer, b"released", withheld=["inst", "age", "meal_cal"])
+    await materialize_output(
+        house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"patients"
+    )
+    response = await submit_step(house, build_step_request("released", "patients", purpose="survival_study"))
+    assert response.outcome == "restrict", response
+    return await materialize_output(house, response, b"released", withheld=["inst", "age", "meal_cal"])
 
 
-WAYS_FOR_CARE = (Purpose("care", ways=("dry_run", "staged")), Purpose("survival_study"))
+PURPOSES_WITH_EXECUTION_MODES = (Purpose("care", ways=("dry_run", "staged")), Purpose("survival_study"))
 
 
-async def found_wrong(house: RunningHouse) -> list[StepResponse]:
+async def materialize_and_invalidate(house: InProcessNode) -> list[StepResponse]:
     """Two versions of `plain/a`, of which the second fails a verification and is rolled back."""
     output = OutputSpec("plain/a", media_type="text/csv", reversible=True, isolates=True)
-    answers: list[StepResponse] = []
+    responses: list[StepResponse] = []
     for run in ("run-1", "run-2"):
-        answers.append(await submit(house, step("plain/a", run=run, outputs=[output])))
-        await make(house, answers[-1], run.encode())
+        responses.append(await submit_step(house, build_step_request("plain/a", run=run, outputs=[output])))
+        await materialize_output(house, responses[-1], run.encode())
     failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
-    assert (await house.ask(lambda client: client.publish_verification(failed), "operator")).counts
-    return answers
+    assert (await house.call_api(lambda client: client.publish_verification(failed), "operator")).counts
+    return responses
 
 
-def coalition(house: RunningHouse) -> bytes:
+def get_coalition_id(house: InProcessNode) -> bytes:
     return bytes.fromhex(house.ready.coalition)

@@ -18,12 +18,12 @@ import pytest
 import trio
 from playwright.sync_api import Browser, BrowserContext, Page, Playwright, sync_playwright
 
-from waiting import Wait
+from waiting import PollTimer
 
 T = TypeVar("T")
 DEADLINE_MS = 15_000
-NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-SWITCHES = (
+CHROMIUM_EXECUTABLES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+CHROMIUM_FLAGS = (
     "--no-sandbox",
     "--disable-gpu",
     "--no-first-run",
@@ -34,12 +34,14 @@ SWITCHES = (
 )
 
 
-def chromium() -> str:
+def find_chromium() -> str:
     """The program. Where there is none the test is skipped and says so; in CI it fails."""
-    named = os.environ.get("COMITY_CHROMIUM", "")
-    found = named or next((path for name in NAMES if (path := shutil.which(name))), "")
-    if found:
-        return found
+    configured = os.environ.get("COMITY_CHROMIUM", "")
+    executable = configured or next(
+        (path for name in CHROMIUM_EXECUTABLES if (path := shutil.which(name))), ""
+    )
+    if executable:
+        return executable
     reason = "no browser: neither chromium nor google-chrome is here (COMITY_CHROMIUM names another)"
     if os.environ.get("CI") == "true":
         pytest.fail(f"{reason}; CI has one")
@@ -47,7 +49,7 @@ def chromium() -> str:
 
 
 @dataclass
-class Screen:
+class BrowserSession:
     """One person at one browser: a profile of its own, with as many tabs as wanted."""
 
     _thread: ThreadPoolExecutor
@@ -55,79 +57,79 @@ class Screen:
     page: Page
     errors: list[str]
 
-    async def do(self, work: Callable[[Page], T]) -> T:
+    async def run_in_first_tab(self, work: Callable[[Page], T]) -> T:
         """Do something at the first tab."""
-        return await _in_thread(self._thread, lambda: work(self.page))
+        return await _run_in_thread(self._thread, lambda: work(self.page))
 
-    async def tab(self) -> Page:
+    async def open_tab(self) -> Page:
         """Another tab of the same browser."""
-        page = await _in_thread(self._thread, self.context.new_page)
-        _note_errors(page, self.errors)
+        page = await _run_in_thread(self._thread, self.context.new_page)
+        _collect_errors(page, self.errors)
         return page
 
-    async def at(self, page: Page, work: Callable[[Page], T]) -> T:
+    async def run_in_tab(self, page: Page, work: Callable[[Page], T]) -> T:
         """Do something at a tab."""
-        return await _in_thread(self._thread, lambda: work(page))
+        return await _run_in_thread(self._thread, lambda: work(page))
 
-    async def until(self, condition: Callable[[Page], bool]) -> None:
+    async def wait_until(self, condition: Callable[[Page], bool]) -> None:
         """Look until something is so."""
-        wait = Wait(DEADLINE_MS / 1_000)
-        while not await self.do(condition):
-            await wait.let_run()
+        wait = PollTimer(DEADLINE_MS / 1_000)
+        while not await self.run_in_first_tab(condition):
+            await wait.pause_async()
 
 
-async def _in_thread(thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+async def _run_in_thread(thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
     future = thread.submit(work)
     return await trio.to_thread.run_sync(future.result)
 
 
-def _note_errors(page: Page, errors: list[str]) -> None:
+def _collect_errors(page: Page, errors: list[str]) -> None:
     page.set_default_timeout(DEADLINE_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
 
 
 @dataclass
-class Browsers:
+class SharedBrowser:
     """The browser of a test process."""
 
     thread: ThreadPoolExecutor
     browser: Browser
 
     @contextmanager
-    def screen(self, **options: Any) -> Generator[Screen]:
+    def open_session(self, **options: Any) -> Generator[BrowserSession]:
         """A fresh profile with one tab."""
         errors: list[str] = []
 
-        def open_it() -> tuple[BrowserContext, Page]:
+        def open_context() -> tuple[BrowserContext, Page]:
             context = self.browser.new_context(**options)
             page = context.new_page()
-            _note_errors(page, errors)
+            _collect_errors(page, errors)
             return context, page
 
-        context, page = self.thread.submit(open_it).result()
+        context, page = self.thread.submit(open_context).result()
 
-        def close_it() -> None:
+        def close_context() -> None:
             for page in context.pages:
                 # What is still being answered may end as it will: nobody looks at it any more.
                 page.unroute_all(behavior="ignoreErrors")
             context.close()
 
         try:
-            yield Screen(self.thread, context, page, errors)
+            yield BrowserSession(self.thread, context, page, errors)
         finally:
-            self.thread.submit(close_it).result()
+            self.thread.submit(close_context).result()
 
 
 @contextmanager
-def browsers() -> Generator[Browsers]:
+def launch_browser() -> Generator[SharedBrowser]:
     """Start the browser, and end it."""
-    program = chromium()
+    program = find_chromium()
     thread = ThreadPoolExecutor(1, "browser")
 
     def start() -> tuple[Playwright, Browser]:
         driver = sync_playwright().start()
-        return driver, driver.chromium.launch(executable_path=program, args=list(SWITCHES))
+        return driver, driver.chromium.launch(executable_path=program, args=list(CHROMIUM_FLAGS))
 
     driver, browser = thread.submit(start).result()
 
@@ -136,7 +138,7 @@ def browsers() -> Generator[Browsers]:
         driver.stop()
 
     try:
-        yield Browsers(thread, browser)
+        yield SharedBrowser(thread, browser)
     finally:
         thread.submit(stop).result()
         thread.shutdown()

@@ -21,11 +21,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final, Self
 
-from forking import WITHOUT_THREADS
+from fork_environment import SINGLE_THREADED_ENV
 
 PIPE: Final = subprocess.PIPE
 DEVNULL: Final = subprocess.DEVNULL
-PROGRAM: Final = Path(__file__).with_name("forking_comity.py")
+FORK_SERVER_SCRIPT: Final = Path(__file__).with_name("forking_comity.py")
 
 
 class ComityProcess:
@@ -54,7 +54,7 @@ class ComityProcess:
         user: int | None = None,
         umask: int | None = None,
         network: str | None = None,
-        program: Path = PROGRAM,
+        program: Path = FORK_SERVER_SCRIPT,
     ) -> None:
         self.returncode: int | None = None
         self._pid: int | None = None
@@ -64,21 +64,23 @@ class ComityProcess:
         self.stderr: IO[str] | None = None
         ours, theirs = os.pipe()
         self._end = os.fdopen(ours, "rb", buffering=0)
-        handles, given = [theirs], []
-        for number, (name, wanted) in enumerate({"stdin": stdin, "stdout": stdout, "stderr": stderr}.items()):
-            if wanted is None or wanted >= 0:
-                given.append(number if wanted is None else wanted)
+        handles, child_fds = [theirs], []
+        for number, (name, stream_option) in enumerate(
+            {"stdin": stdin, "stdout": stdout, "stderr": stderr}.items()
+        ):
+            if stream_option is None or stream_option >= 0:
+                child_fds.append(number if stream_option is None else stream_option)
                 continue
-            if wanted == DEVNULL:
+            if stream_option == DEVNULL:
                 handle = os.open(os.devnull, os.O_RDWR)
             else:
                 reads, writes = os.pipe()
                 handle, mine = (reads, writes) if name == "stdin" else (writes, reads)
-                way = "w" if name == "stdin" else "r"
-                setattr(self, name, os.fdopen(mine, way, encoding="utf-8", errors="replace"))
+                mode = "w" if name == "stdin" else "r"
+                setattr(self, name, os.fdopen(mine, mode, encoding="utf-8", errors="replace"))
             handles.append(handle)
-            given.append(handle)
-        said = {
+            child_fds.append(handle)
+        request = {
             "words": list(words),
             "environment": dict(environment),
             "folder": str(folder or Path.cwd()),
@@ -88,7 +90,7 @@ class ComityProcess:
             "network": network,
         }
         try:
-            _ask(program, json.dumps(said).encode(), (*given, theirs))
+            _send_fork_request(program, json.dumps(request).encode(), (*child_fds, theirs))
         finally:
             for handle in handles:
                 os.close(handle)
@@ -97,7 +99,7 @@ class ComityProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._close()
+        self._close_streams()
         self.wait()
 
     @property
@@ -105,7 +107,7 @@ class ComityProcess:
         """Its process id. For the first one, everything has to be imported."""
         while self._pid is None:
             select.select([self._end], [], [])
-            self._hear()
+            self._read_status_pipe()
         return self._pid
 
     def poll(self) -> int | None:
@@ -117,24 +119,24 @@ class ComityProcess:
         """Its exit status; the number of the signal that ended it, negative."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while self.returncode is None:
-            left = None if deadline is None else max(0.0, deadline - time.monotonic())
-            if not select.select([self._end], [], [], left)[0]:
+            remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+            if not select.select([self._end], [], [], remaining_s)[0]:
                 raise subprocess.TimeoutExpired("comity", timeout or 0.0)
-            self._hear()
+            self._read_status_pipe()
         return self.returncode
 
-    def _hear(self) -> None:
+    def _read_status_pipe(self) -> None:
         """Take up what is told next, if another thread has not: first its process id, then its exit status."""
         with self._heard:
             if self.returncode is not None or not select.select([self._end], [], [], 0)[0]:
                 return
-            told = self._end.readline()
-            if not told:
+            line = self._end.readline()
+            if not line:
                 raise ChildProcessError("the process from which comity is forked has ended")
             if self._pid is None:
-                self._pid = int(told)
+                self._pid = int(line)
             else:
-                self.returncode = int(told)
+                self.returncode = int(line)
                 self._end.close()
 
     def send_signal(self, number: int) -> None:
@@ -146,14 +148,14 @@ class ComityProcess:
 
     def communicate(self, words: str = "", timeout: float | None = None) -> tuple[str, str]:
         """Give it its input, and read what it says to its end."""
-        told = {"stdout": "", "stderr": ""}
+        outputs = {"stdout": "", "stderr": ""}
 
-        def read(name: str, stream: IO[str]) -> None:
-            told[name] = stream.read()
+        def read_stream(name: str, stream: IO[str]) -> None:
+            outputs[name] = stream.read()
 
         readers = [
-            threading.Thread(target=read, args=(name, stream), daemon=True)
-            for name in told
+            threading.Thread(target=read_stream, args=(name, stream), daemon=True)
+            for name in outputs
             if (stream := getattr(self, name)) is not None and not stream.closed
         ]
         for reader in readers:
@@ -170,28 +172,28 @@ class ComityProcess:
         for reader in readers:
             reader.join(timeout)
             assert not reader.is_alive(), "somebody else still holds its output"
-        self._close()
-        return told["stdout"], told["stderr"]
+        self._close_streams()
+        return outputs["stdout"], outputs["stderr"]
 
-    def _close(self) -> None:
+    def _close_streams(self) -> None:
         for stream in (self.stdin, self.stdout, self.stderr):
             if stream is not None:
                 with contextlib.suppress(BrokenPipeError):
                     stream.close()
 
 
-_asking = threading.Lock()
+_request_lock = threading.Lock()
 
 
-def _ask(program: Path, request: bytes, handles: Sequence[int]) -> None:
-    with _asking:
-        to = _started(program)
-        socket.send_fds(to, [len(request).to_bytes(4, "big")], list(handles))
-        to.sendall(request)
+def _send_fork_request(program: Path, request: bytes, handles: Sequence[int]) -> None:
+    with _request_lock:
+        server_socket = _start_fork_server(program)
+        socket.send_fds(server_socket, [len(request).to_bytes(4, "big")], list(handles))
+        server_socket.sendall(request)
 
 
 @functools.cache
-def _started(path: Path) -> socket.socket:
+def _start_fork_server(path: Path) -> socket.socket:
     ours, theirs = socket.socketpair()
     purpose = ["tests"] if "_pytest" in sys.modules else []
     with theirs:
@@ -200,12 +202,12 @@ def _started(path: Path) -> socket.socket:
             pass_fds=[theirs.fileno()],
             stdin=DEVNULL,
             # Byte code serves all who cannot write it, and later programs.
-            env=WITHOUT_THREADS | {"PYTHONDONTWRITEBYTECODE": ""},
+            env=SINGLE_THREADED_ENV | {"PYTHONDONTWRITEBYTECODE": ""},
         )
 
-    def end() -> None:
+    def stop_server() -> None:
         ours.close()
         program.wait()
 
-    atexit.register(end)
+    atexit.register(stop_server)
     return ours

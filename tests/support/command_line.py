@@ -19,7 +19,7 @@ from comity.node.os_utils import process_lock
 
 
 @dataclass(frozen=True)
-class Said:
+class CommandResult:
     """What a command did: its exit status, and what it printed."""
 
     status: int
@@ -32,29 +32,31 @@ class Said:
 
 
 @functools.cache
-def commands() -> Any:
+def get_root_command() -> Any:
     """All commands. Reading their options takes longer than most of them."""
     return typer.main.get_command(app)
 
 
-def comity(*arguments: object, status: int | None = 0) -> Said:
+def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
     """Run a command. `status` is what it has to end with; None allows any."""
-    command, ended = commands(), None
+    command, exit_code = get_root_command(), None
     with CliRunner().isolation(env={"COMITY_HOME": None}) as (output, errors, _):
         try:
             command.main([str(argument) for argument in arguments], prog_name=command.name)
         except SystemExit as exc:
-            ended = exc.code
+            exit_code = exc.code
         # The end of a real process releases the lock of `comity node start`.
         while arguments[:2] == ("node", "start") and process_lock._locked_descriptors:
             os.close(process_lock._locked_descriptors.pop())
         sys.stdout.flush()
         sys.stderr.flush()
-        said = Said(
-            ended if isinstance(ended, int) else 1, output.getvalue().decode(), errors.getvalue().decode()
+        result = CommandResult(
+            exit_code if isinstance(exit_code, int) else 1,
+            output.getvalue().decode(),
+            errors.getvalue().decode(),
         )
-    assert status is None or said.status == status, (arguments, said)
-    return said
+    assert status is None or result.status == status, (arguments, result)
+    return result
 
 
 PLACEHOLDERS = {
@@ -67,22 +69,22 @@ PLACEHOLDERS = {
 """What stands for a number in an example; other placeholders are words."""
 
 
-def problem_of(line: str) -> str:
+def find_usage_error(line: str) -> str:
     """Why a command line is none that `comity` takes; empty where it is one."""
-    program, *words = shlex.split(line)
+    program, *tokens = shlex.split(line)
     if program != "comity":
         return f"{line}: no command of comity"
-    if words == ["--version"]:
+    if tokens == ["--version"]:
         return ""
-    command = commands()
-    while words and hasattr(command, "commands"):
-        name = words.pop(0)
+    command = get_root_command()
+    while tokens and hasattr(command, "commands"):
+        name = tokens.pop(0)
         if name not in command.commands:
             return f"{line}: there is no {name}"
         command = command.commands[name]
     if hasattr(command, "commands"):
         return f"{line}: a group of commands"
-    arguments = [PLACEHOLDERS.get(word, word) for word in words]
+    arguments = [PLACEHOLDERS.get(word, word) for word in tokens]
     try:
         command.make_context(command.name, arguments)
     except _USAGE_ERROR as exc:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from attested import recognising, tell_devices
+from attestation_builders import add_device_vectors, sign_reference_values
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE
@@ -34,12 +34,29 @@ from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from next_epochs import successor
-from regions import VOUCHED_RULE, Border, recognition_of
-from stories import COLUMNS, crossing, permit_of, released, share
-from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
+from lineage_scenarios import (
+    COLUMNS,
+    build_crossing_input,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from linked_coalitions import VOUCHED_RULE, CarrierMember, build_recognition
+from memory_coalition import (
+    BOARD,
+    CONTEXT,
+    INSTITUTE,
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    build_policy_body,
+)
+from next_epochs import build_next_epoch
 
-_DEMANDING = f"""
+_CHECK_AND_REVERSIBILITY_RULES = f"""
 @id("unchecked") @mode("defer") @reason("check_missing") @needs("approval(class=data-steward)")
 forbid(principal, action == Action::"materialize", resource == Asset::"{INSTITUTE}/plain/demanding")
 unless {{ context.input_checks.contains("plain/counted:row_count") }};
@@ -51,7 +68,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when {{ co
 forbid(principal, action == Action::"materialize", resource is Asset)
 when {{ !context.reversible && resource.name like "*/plain/lasting/*" }};
 """
-_OF_THE_THIRD = """
+_THIRD_EDITION_RULES = """
 @id("fresh") @mode("defer") @reason("evidence_old") @needs("fresh")
 forbid(principal, action == Action::"materialize", resource is Asset)
 when { resource.name like "*/plain/fresh" } unless { context.fresh };
@@ -59,7 +76,7 @@ when { resource.name like "*/plain/fresh" } unless { context.fresh };
 @id("replaced") @mode("restrict") @reason("pseudonyms") @obliges("pseudonym(class=quasi_identifier)")
 forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/replaced" };
 """
-OF_CODE = """
+CODE_REVIEW_RULES = """
 @id("agents-code") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
 forbid(principal, action == Action::"materialize", resource is Asset)
 when { resource.name like "*/plain/coded*" && context.code_by_agent }
@@ -74,40 +91,48 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { res
 unless { context.code_reviews.contains("agent") };
 """
 
-UNBOUND = tuple(
+UNBOUND_ASSET_RULES = tuple(
     AssetRule(f"*/plain/{name}", "plain", unbound=said, bound=not said)
     for name, said in (("loose", True), ("bound", False))
 )
-_WIDE = tuple(f"{number:x}" for number in range(1_030))
-CLASSED = tuple(
+_WIDE_TABLE_COLUMNS = tuple(f"{number:x}" for number in range(1_030))
+CLASSIFIED_ASSET_RULES = tuple(
     AssetRule(f"*/{name}", "plain", tuple(ColumnClass(column, given) for column in columns))
     for name, columns, given in (
         ("classed", ("age", "inst", "Größe"), "quasi_identifier"),
         ("replaced", ("age", "inst"), "quasi_identifier"),
         ("lowered", ("age", "inst"), "plain"),
-        ("wide", _WIDE, "answer"),
+        ("wide", _WIDE_TABLE_COLUMNS, "answer"),
     )
 )
-_BY_NAME = tuple(ColumnClass(name, "quasi_identifier") for name in ("*zip_code", "born"))
-NAMED = (
-    AssetRule("*/named/listed", "plain", (ColumnClass("zip_code", "plain"),), column_classes=_BY_NAME),
-    AssetRule("*/named/**", "plain", column_classes=_BY_NAME),
+_CLASSES_BY_COLUMN_NAME = tuple(ColumnClass(name, "quasi_identifier") for name in ("*zip_code", "born"))
+NAME_PATTERN_ASSET_RULES = (
+    AssetRule(
+        "*/named/listed", "plain", (ColumnClass("zip_code", "plain"),), column_classes=_CLASSES_BY_COLUMN_NAME
+    ),
+    AssetRule("*/named/**", "plain", column_classes=_CLASSES_BY_COLUMN_NAME),
 )
 
 
-_LIFTS = ("personal-stays",)
-_LISTED = ("ward", "Email", "login", "born", "mean_age", "contact")
+_OVERRIDDEN_RULES = ("personal-stays",)
+_ALLOWED_COLUMNS = ("ward", "Email", "login", "born", "mean_age", "contact")
 EXPORTS = tuple(
     AssetRule(f"*/exports/{name}", "outgoing", export=export)
     for name, export in (
-        ("unlisted", Export(any_column=False, lifts=_LIFTS)),
-        ("listed", Export(False, _LISTED, lifts=_LIFTS, withheld=("notes",))),
-        ("decided", Export(False, _LISTED, ("mean_age",), ("login",), ("email",), lifts=_LIFTS)),
-        ("by_class", Export(False, _LISTED, replaced_classes=("personal",), lifts=_LIFTS)),
-        ("any", Export(any_column=True, plain=("login",), lifts=_LIFTS)),
+        ("unlisted", Export(any_column=False, lifts=_OVERRIDDEN_RULES)),
+        ("listed", Export(False, _ALLOWED_COLUMNS, lifts=_OVERRIDDEN_RULES, withheld=("notes",))),
+        (
+            "decided",
+            Export(False, _ALLOWED_COLUMNS, ("mean_age",), ("login",), ("email",), lifts=_OVERRIDDEN_RULES),
+        ),
+        (
+            "by_class",
+            Export(False, _ALLOWED_COLUMNS, replaced_classes=("personal",), lifts=_OVERRIDDEN_RULES),
+        ),
+        ("any", Export(any_column=True, plain=("login",), lifts=_OVERRIDDEN_RULES)),
     )
 )
-_OF_EXPORTS = """
+_EXPORT_RULES = """
 @id("personal-stays") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };
@@ -122,43 +147,45 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { res
 _REGION = ("east.example", "west.example", "far.example")
 
 
-class _Telling:
+class _VectorBuilder:
     """The world, what the parts of the story hand on, and the votes that were cast."""
 
     def __init__(self, edition: Edition) -> None:
-        policy = policy_body(RULES + _DEMANDING, observation_weight=100_000)
+        policy = build_policy_body(RULES + _CHECK_AND_REVERSIBILITY_RULES, observation_weight=100_000)
         if edition is not Edition.FIRST:
-            policy = msgspec.structs.replace(policy, assets=(*UNBOUND, *policy.assets))
+            policy = msgspec.structs.replace(policy, assets=(*UNBOUND_ASSET_RULES, *policy.assets))
         if edition >= Edition.THIRD:
-            policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
-            policy = msgspec.structs.replace(policy, rules=policy.rules + _OF_THE_THIRD)
+            policy = msgspec.structs.replace(policy, assets=(*CLASSIFIED_ASSET_RULES, *policy.assets))
+            policy = msgspec.structs.replace(policy, rules=policy.rules + _THIRD_EDITION_RULES)
         if edition >= Edition.FOURTH:
-            self.region = World((NORTH, *_REGION), edition=edition)
+            self.region = MemoryCoalition((NORTH, *_REGION), edition=edition)
             policy = msgspec.structs.replace(
                 policy,
-                assets=(*NAMED, AssetRule("*/shared/**", "shared"), *policy.assets),
-                rules=policy.rules + OF_CODE + VOUCHED_RULE,
-                recognises=(recognition_of(self.region, "The Region"),),
+                assets=(*NAME_PATTERN_ASSET_RULES, AssetRule("*/shared/**", "shared"), *policy.assets),
+                rules=policy.rules + CODE_REVIEW_RULES + VOUCHED_RULE,
+                recognises=(build_recognition(self.region, "The Region"),),
                 critical=("recognises",),
             )
         if edition >= Edition.SIXTH:
             policy = msgspec.structs.replace(
                 policy,
                 assets=(*EXPORTS, *policy.assets),
-                rules=policy.rules + _OF_EXPORTS,
+                rules=policy.rules + _EXPORT_RULES,
                 closed=("outgoing",),
                 column_classes=(ColumnClass("*email", "personal"),),
                 critical=("closed", "column_classes", "recognises"),
             )
-        self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
+        self.world = MemoryCoalition(
+            policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD)
+        )
         if edition >= Edition.THIRD:
-            self.world.tell(recognising(self.world[BOARD]))
+            self.world.distribute_records(sign_reference_values(self.world[BOARD]))
         self.edition = edition
         self.votes: list[bytes] = []
         self.inputs: list[bytes] = []
         self.made = b""
 
-    def ask(self, intent: SignedRecord, *offered: SignedRecord) -> Any:
+    def request_votes(self, intent: SignedRecord, *offered: SignedRecord) -> Any:
         tracked = self.world.decide(intent, offered)
         chosen = tracked.votes.get(BOARD) or next(iter(tracked.votes.values()))
         self.votes.append(chosen.id)
@@ -166,41 +193,59 @@ class _Telling:
         return tracked
 
 
-def build(edition: Edition) -> Bundle:
+def build_conformance_bundle(edition: Edition) -> Bundle:
     """Every outcome, cause and need that an edition knows, as far as this world can bring it about."""
-    telling = _Telling(edition)
+    builder = _VectorBuilder(edition)
     parts = (
-        _plain,
-        _lineage,
-        _tiers,
-        _approvals,
-        _delegation,
-        _checks,
-        _checks_by_an_agent,
-        _adverse,
-        _contradictions,
-        _owners_rules,
-        _marks,
-        _descendants,
-        *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
-        *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
-        *((_reviews, _vouched) if edition >= Edition.FOURTH else ()),
-        *((_salted,) if edition >= Edition.FIFTH else ()),
-        *((_exports,) if edition >= Edition.SIXTH else ()),
-        _epochs,
+        _add_basic_vectors,
+        _add_lineage_vectors,
+        _add_tier_vectors,
+        _add_approval_vectors,
+        _add_delegation_vectors,
+        _add_data_check_vectors,
+        _add_agent_check_vectors,
+        _add_adverse_record_vectors,
+        _add_contradiction_vectors,
+        _add_owner_rule_vectors,
+        _add_revoked_credential_vectors,
+        _add_invalidated_ancestor_vectors,
+        *(
+            ()
+            if edition is Edition.FIRST
+            else (
+                _add_unbound_input_vectors,
+                _add_dependent_output_vectors,
+                _add_multi_partition_start_vectors,
+            )
+        ),
+        *(
+            (
+                _add_column_class_vectors,
+                _add_cross_coalition_vectors,
+                _add_extract_vectors,
+                _add_class_obligation_vectors,
+                add_device_vectors,
+            )
+            if edition >= Edition.THIRD
+            else ()
+        ),
+        *((_add_code_review_vectors, _add_voucher_vectors) if edition >= Edition.FOURTH else ()),
+        *((_add_salted_digest_vector,) if edition >= Edition.FIFTH else ()),
+        *((_add_export_vectors,) if edition >= Edition.SIXTH else ()),
+        _add_superseded_epoch_vector,
     )
     for part in parts:
-        part(telling)
-    return export_bundle(telling.votes, _everything(telling.world))
+        part(builder)
+    return export_bundle(builder.votes, _merge_record_sets(builder.world))
 
 
-def _plain(telling: _Telling) -> None:
+def _add_basic_vectors(telling: _VectorBuilder) -> None:
     """Plain work, refused work, both in one intent."""
     north = telling.world[NORTH]
-    telling.ask(north.intent("plain/a"))
-    telling.ask(north.intent("forbidden/a"))
-    telling.ask(north.intent("plain/a", "forbidden/b", run="both"))
-    telling.ask(north.intent(f"{SOUTH}/plain/a"))
+    telling.request_votes(north.intent("plain/a"))
+    telling.request_votes(north.intent("forbidden/a"))
+    telling.request_votes(north.intent("plain/a", "forbidden/b", run="both"))
+    telling.request_votes(north.intent(f"{SOUTH}/plain/a"))
     for run, reversible, external in (
         ("lost", False, False),
         ("sent", True, True),
@@ -212,10 +257,10 @@ def _plain(telling: _Telling) -> None:
             reversible=reversible,
             external_effect=external,
         )
-        telling.ask(north.intent(groups=(group,), run=run))
+        telling.request_votes(north.intent(groups=(group,), run=run))
 
 
-def _parents(telling: _Telling) -> None:
+def _add_dependent_output_vectors(telling: _VectorBuilder) -> None:
     """One intent makes assets from each other: classes, restrictions, refusals and needs pass on."""
     names = (
         "patients",
@@ -237,32 +282,32 @@ def _parents(telling: _Telling) -> None:
         )
         for index, name in enumerate(names)
     )
-    telling.ask(telling.world[NORTH].intent(groups=groups, run="parents"))
-    telling.ask(telling.world[NORTH].intent(groups=groups[:4], run="whole"))
+    telling.request_votes(telling.world[NORTH].intent(groups=groups, run="parents"))
+    telling.request_votes(telling.world[NORTH].intent(groups=groups[:4], run="whole"))
     later = msgspec.structs.replace(groups[0], parents=(1,))
-    telling.ask(telling.world[NORTH].intent(groups=(later, groups[2]), run="too-early"))
+    telling.request_votes(telling.world[NORTH].intent(groups=(later, groups[2]), run="too-early"))
 
 
-def _lineage(telling: _Telling) -> None:
+def _add_lineage_vectors(telling: _VectorBuilder) -> None:
     """Lineage, restriction, owners, consent, transitions."""
     world = telling.world
     north = telling.world[NORTH]
     south = telling.world[SOUTH]
     institute = telling.world[INSTITUTE]
     for name in (NORTH, SOUTH):
-        telling.inputs.append(released(world, name).id)
-        share(world, name, INSTITUTE)
+        telling.inputs.append(materialize_released_asset(world, name).id)
+        copy_execution_records(world, name, INSTITUTE)
     restricted = north.intent(
         "released", inputs=(), columns=COLUMNS, purpose="survival_study", run="restricted"
     )
-    telling.ask(restricted)
-    telling.ask(
+    telling.request_votes(restricted)
+    telling.request_votes(
         north.intent("released", columns=("inst", "age"), purpose="survival_study", run="nothing-left")
     )
-    telling.ask(institute.intent("plain/live", inputs=telling.inputs))
-    world.tell(south.owner_policy(1, released=("standing", START + YEAR)))
-    telling.ask(institute.intent("plain/standing", inputs=telling.inputs))
-    world.tell(
+    telling.request_votes(institute.intent("plain/live", inputs=telling.inputs))
+    world.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
+    telling.request_votes(institute.intent("plain/standing", inputs=telling.inputs))
+    world.distribute_records(
         south.owner_policy(
             2,
             released=("standing", START + YEAR),
@@ -271,29 +316,35 @@ def _lineage(telling: _Telling) -> None:
             'forbid(principal, action == Action::"materialize", resource) when { principal.kind == "agent" };',
         )
     )
-    made = institute.actuate(permit_of(world, institute.intent("plain/made", inputs=telling.inputs)))
-    world.tell(north.transition(f"{INSTITUTE}/plain/after"), south.transition(f"{INSTITUTE}/plain/after"))
-    telling.ask(institute.intent("plain/after", inputs=(made.id,)))
-    telling.ask(institute.intent("plain/unknown", inputs=(sha256(b"no such actuation"),)))
+    made = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/made", inputs=telling.inputs))
+    )
+    world.distribute_records(
+        north.transition(f"{INSTITUTE}/plain/after"), south.transition(f"{INSTITUTE}/plain/after")
+    )
+    telling.request_votes(institute.intent("plain/after", inputs=(made.id,)))
+    telling.request_votes(institute.intent("plain/unknown", inputs=(sha256(b"no such actuation"),)))
     telling.made = made.id
 
 
-def _tiers(telling: _Telling) -> None:
+def _add_tier_vectors(telling: _VectorBuilder) -> None:
     """Tier and slope."""
     world = telling.world
     institute = telling.world[INSTITUTE]
     guarded = institute.intent("guarded")
-    telling.ask(guarded)
+    telling.request_votes(guarded)
     attested = institute.intent("guarded", run="attested")
-    high = institute.actuate(telling.ask(attested, institute.evidence(attested)).permit.record)
-    telling.ask(institute.intent("plain/low", inputs=(high.id,)))
-    world.tell(institute.transition(f"{INSTITUTE}/plain/down", "trust", tier_to=0))
-    telling.ask(institute.intent("plain/down", inputs=(high.id,)))
+    high = institute.record_materialization(
+        telling.request_votes(attested, institute.evidence(attested)).permit.record
+    )
+    telling.request_votes(institute.intent("plain/low", inputs=(high.id,)))
+    world.distribute_records(institute.transition(f"{INSTITUTE}/plain/down", "trust", tier_to=0))
+    telling.request_votes(institute.intent("plain/down", inputs=(high.id,)))
     spliced = institute.intent("guarded", run="spliced")
-    telling.ask(spliced, institute.evidence(attested))
+    telling.request_votes(spliced, institute.evidence(attested))
 
 
-def _approvals(telling: _Telling) -> None:
+def _add_approval_vectors(telling: _VectorBuilder) -> None:
     """Approvals."""
     world = telling.world
     south = telling.world[SOUTH]
@@ -304,18 +355,18 @@ def _approvals(telling: _Telling) -> None:
         actions=("approve",),
         assets=(f"{INSTITUTE}/**",),
     )
-    world.tell(south.credentials["operator/dpo"][1])
+    world.distribute_records(south.credentials["operator/dpo"][1])
     pooled = institute.intent("pooled")
-    telling.ask(pooled)
+    telling.request_votes(pooled)
     approved = institute.intent("pooled", run="approved")
     institute.holdings.admit([south.approve("operator/dpo", approved)])
-    telling.ask(approved)
+    telling.request_votes(approved)
     stale = institute.intent("pooled", run="stale")
     institute.holdings.admit([south.approve("operator/dpo", stale, not_after=START - 1)])
-    telling.ask(stale)
+    telling.request_votes(stale)
 
 
-def _delegation(telling: _Telling) -> None:
+def _add_delegation_vectors(telling: _VectorBuilder) -> None:
     """Delegation, tickets, bounds, expiry."""
     world = telling.world
     institute = telling.world[INSTITUTE]
@@ -328,38 +379,40 @@ def _delegation(telling: _Telling) -> None:
     institute.credential(
         "automation/preview", kind="automation", held_by="node/n1", realms=("preview/feature",)
     )
-    world.tell(*(record for _, record in institute.credentials.values()))
-    telling.ask(
+    world.distribute_records(*(record for _, record in institute.credentials.values()))
+    telling.request_votes(
         institute.intent("plain/fit", who="agent/fitter"), institute.ticket("agent/fitter", ["plain/fit"])
     )
-    telling.ask(institute.intent("plain/fit", who="agent/fitter", run="run-2"))
-    telling.ask(
+    telling.request_votes(institute.intent("plain/fit", who="agent/fitter", run="run-2"))
+    telling.request_votes(
         institute.intent("plain/fit", who="agent/fitter", run="run-3"),
         institute.ticket("agent/fitter", ["plain/other"], run="run-3"),
     )
-    telling.ask(
+    telling.request_votes(
         institute.intent("guarded", who="agent/fitter", run="run-4"),
         institute.ticket("agent/fitter", ["guarded"], run="run-4"),
     )
-    telling.ask(
+    telling.request_votes(
         institute.intent("plain/fit", who="agent/wide", run="run-5"),
         institute.ticket("agent/wide", ["plain/fit"], run="run-5"),
     )
-    telling.ask(
+    telling.request_votes(
         institute.intent("plain/agent", who="agent/fitter", run="run-6", inputs=telling.inputs),
         institute.ticket("agent/fitter", ["plain/**"], run="run-6"),
     )
     once = institute.ticket("agent/fitter", ["plain/**"], run="")
     for run, asset in (("run-7", "plain/one"), ("run-7", "plain/two"), ("run-8", "plain/one")):
-        telling.ask(institute.intent(asset, who="agent/fitter", run=run, under=once), once)
-    telling.ask(institute.intent("plain/one", who="agent/fitter", run="run-9"), once)
-    telling.ask(institute.intent("plain/old", who="automation/old"))
-    preview = telling.ask(institute.intent("plain/p", who="automation/preview", realm="preview/feature"))
-    trial = institute.actuate(preview.permit.record)
-    telling.ask(institute.intent("plain/q", inputs=(trial.id,)))
+        telling.request_votes(institute.intent(asset, who="agent/fitter", run=run, under=once), once)
+    telling.request_votes(institute.intent("plain/one", who="agent/fitter", run="run-9"), once)
+    telling.request_votes(institute.intent("plain/old", who="automation/old"))
+    preview = telling.request_votes(
+        institute.intent("plain/p", who="automation/preview", realm="preview/feature")
+    )
+    trial = institute.record_materialization(preview.permit.record)
+    telling.request_votes(institute.intent("plain/q", inputs=(trial.id,)))
 
 
-def _checks(telling: _Telling) -> None:
+def _add_data_check_vectors(telling: _VectorBuilder) -> None:
     """What members found good: by whom, of which version, how often; and a rule that demands a check."""
     world = telling.world
     institute, north, south, board = (world[name] for name in (INSTITUTE, NORTH, SOUTH, BOARD))
@@ -370,22 +423,37 @@ def _checks(telling: _Telling) -> None:
         for day in ("monday", "tuesday")
     ]
     first, second = (
-        institute.actuate(permit_of(world, institute.intent(groups=(day,), run="count"))).id for day in days
+        institute.record_materialization(
+            obtain_permit(world, institute.intent(groups=(day,), run="count"))
+        ).id
+        for day in days
     )
     for run, observations in (
         ("unchecked", ()),
-        ("by-others", (north.checked(first, "row_count"), north.verified(second, "row_count"))),
-        ("again", (north.verified(first), south.verified(first, "row_count", "read_by_hand"))),
-        ("half", (institute.checked(first, "row_count"), institute.checked(first, "no_gaps"))),
-        ("a-warning", (institute.checked(second, "row_count", "observed"),)),
-        ("another-name", (institute.checked(second, "x/y:row_count"), board.observe(second, "passed"))),
-        ("whole", (institute.verified(second, "row_count"),)),
+        (
+            "by-others",
+            (north.sign_check_result(first, "row_count"), north.sign_verification(second, "row_count")),
+        ),
+        (
+            "again",
+            (north.sign_verification(first), south.sign_verification(first, "row_count", "read_by_hand")),
+        ),
+        (
+            "half",
+            (institute.sign_check_result(first, "row_count"), institute.sign_check_result(first, "no_gaps")),
+        ),
+        ("a-warning", (institute.sign_check_result(second, "row_count", "observed"),)),
+        (
+            "another-name",
+            (institute.sign_check_result(second, "x/y:row_count"), board.observe(second, "passed")),
+        ),
+        ("whole", (institute.sign_verification(second, "row_count"),)),
     ):
         institute.holdings.admit(observations)
-        telling.ask(institute.intent("plain/demanding", inputs=(first, second), run=run))
+        telling.request_votes(institute.intent("plain/demanding", inputs=(first, second), run=run))
 
 
-def _checks_by_an_agent(telling: _Telling) -> None:
+def _add_agent_check_vectors(telling: _VectorBuilder) -> None:
     """What an agent found good, before and after its credential is taken back."""
     world, institute = telling.world, telling.world[INSTITUTE]
     credential = institute.credential("agent/checker", kind="agent", actions=("observe",))
@@ -394,28 +462,34 @@ def _checks_by_an_agent(telling: _Telling) -> None:
         counted = PartitionGroup(
             asset=f"{INSTITUTE}/plain/counted", items=(OutputPartition(generation=1, partition=f"by-{kind}"),)
         )
-        made = institute.actuate(permit_of(world, institute.intent(groups=(counted,), run=kind))).id
+        version_id = institute.record_materialization(
+            obtain_permit(world, institute.intent(groups=(counted,), run=kind))
+        ).id
         institute.node = institute.credentials["agent/checker"][0]
-        said = (
-            institute.checked(made, "row_count")
+        report = (
+            institute.sign_check_result(version_id, "row_count")
             if kind == "observation"
-            else institute.verified(made, "row_count")
+            else institute.sign_verification(version_id, "row_count")
         )
         institute.node = own
-        institute.holdings.admit([credential, said])
-        versions.append(made)
-        telling.ask(institute.intent("plain/demanding", inputs=(made,), run=f"by-an-agent-{kind}"))
-    world.tell(institute.revoke(credential.id))
-    for number, made in enumerate(versions):
-        telling.ask(institute.intent("plain/demanding", inputs=(made,), run=f"fallen-{number}"))
+        institute.holdings.admit([credential, report])
+        versions.append(version_id)
+        telling.request_votes(
+            institute.intent("plain/demanding", inputs=(version_id,), run=f"by-an-agent-{kind}")
+        )
+    world.distribute_records(institute.revoke(credential.id))
+    for number, version_id in enumerate(versions):
+        telling.request_votes(
+            institute.intent("plain/demanding", inputs=(version_id,), run=f"fallen-{number}")
+        )
 
 
-def _adverse(telling: _Telling) -> None:
+def _add_adverse_record_vectors(telling: _VectorBuilder) -> None:
     """Classes, corroboration, adverse records."""
     world = telling.world
     north = telling.world[NORTH]
     institute = telling.world[INSTITUTE]
-    own = institute.actuate(permit_of(world, institute.intent("plain/own")))
+    own = institute.record_materialization(obtain_permit(world, institute.intent("plain/own")))
     mixed = PartitionGroup(
         asset=f"{INSTITUTE}/plain/mixed",
         items=(
@@ -423,35 +497,38 @@ def _adverse(telling: _Telling) -> None:
             OutputPartition(generation=1, partition="b", inputs=(telling.made,)),
         ),
     )
-    telling.ask(institute.intent(groups=(mixed,)))
+    telling.request_votes(institute.intent(groups=(mixed,)))
     corroborated = institute.intent("plain/corroborated", inputs=(own.id,))
     institute.holdings.admit([north.observe(own.id, "passed", weight=200_000)])
-    telling.ask(corroborated)
-    world.tell(institute.observe(own.id, "failed"))
-    telling.ask(institute.intent("plain/failed", inputs=(own.id,)))
+    telling.request_votes(corroborated)
+    world.distribute_records(institute.observe(own.id, "failed"))
+    telling.request_votes(institute.intent("plain/failed", inputs=(own.id,)))
     institute.credential("automation/lost", kind="automation", held_by="node/n1")
     lost = institute.credentials["automation/lost"][1]
-    world.tell(lost, institute.revoke(lost.id))
-    telling.ask(institute.intent("plain/lost", who="automation/lost"))
+    world.distribute_records(lost, institute.revoke(lost.id))
+    telling.request_votes(institute.intent("plain/lost", who="automation/lost"))
 
 
-def _contradictions(telling: _Telling) -> None:
+def _add_contradiction_vectors(telling: _VectorBuilder) -> None:
     """A slot made twice, whose other actuation is held, or only the proof; an ask that is one of two; two votes."""
     world = telling.world
     institute = telling.world[INSTITUTE]
     made = [
-        institute.actuate(permit_of(world, institute.intent("plain/slot", run=run))) for run in ("1", "2")
+        institute.record_materialization(obtain_permit(world, institute.intent("plain/slot", run=run)))
+        for run in ("1", "2")
     ]
     one, two = (institute.holdings.get(record.id) for record in made)
-    telling.ask(institute.intent("plain/both", inputs=(made[0].id, made[1].id)))
-    world.tell(_proof(world, one, two))
-    telling.ask(institute.intent("plain/proved", inputs=(made[1].id,)))
+    telling.request_votes(institute.intent("plain/both", inputs=(made[0].id, made[1].id)))
+    world.distribute_records(_sign_misbehavior_proof(world, one, two))
+    telling.request_votes(institute.intent("plain/proved", inputs=(made[1].id,)))
     tracked = world.decide(institute.intent("plain/asked", run="asked"))
     body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=())
     second = institute.node.create_record("ask", body, START, subject=(tracked.intent.id,))
     board = world[BOARD]
     board.holdings.admit([second])
-    world.tell(_proof(world, tracked.ask, board.holdings.get(second.id)), only=[BOARD])
+    world.distribute_records(
+        _sign_misbehavior_proof(world, tracked.ask, board.holdings.get(second.id)), only=[BOARD]
+    )
     board.voter = type(board.voter)(board.node, board.holdings, START - 3600)
     (vote,) = [
         effect.vote
@@ -462,13 +539,13 @@ def _contradictions(telling: _Telling) -> None:
     telling.votes.append(vote.id)
 
 
-def _proof(world: World, one: Any, other: Any) -> SignedRecord:
+def _sign_misbehavior_proof(world: MemoryCoalition, one: Any, other: Any) -> SignedRecord:
     body = build_misbehavior_proof(one, other)
     assert body is not None
     return world[NORTH].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
 
 
-def _owners_rules(telling: _Telling) -> None:
+def _add_owner_rule_vectors(telling: _VectorBuilder) -> None:
     """More obligations than can be recorded; a consent that only a voter holds, and that ends soon."""
     world = telling.world
     south = telling.world[SOUTH]
@@ -480,14 +557,14 @@ def _owners_rules(telling: _Telling) -> None:
             'forbid(principal, action == Action::"materialize", resource);\n'
         )
     standing = ("standing", START + YEAR)
-    world.tell(south.owner_policy(3, released=standing, rules=rules))
-    telling.ask(institute.intent("released", columns=COLUMNS, inputs=telling.inputs, run="obliged"))
-    world.tell(south.owner_policy(4, released=standing))
-    world.tell(south.owner_policy(5, released=("standing", START + 90)), only=[BOARD])
-    telling.ask(institute.intent("plain/short", inputs=telling.inputs, run="short"))
+    world.distribute_records(south.owner_policy(3, released=standing, rules=rules))
+    telling.request_votes(institute.intent("released", columns=COLUMNS, inputs=telling.inputs, run="obliged"))
+    world.distribute_records(south.owner_policy(4, released=standing))
+    world.distribute_records(south.owner_policy(5, released=("standing", START + 90)), only=[BOARD])
+    telling.request_votes(institute.intent("plain/short", inputs=telling.inputs, run="short"))
 
 
-def _marks(telling: _Telling) -> None:
+def _add_revoked_credential_vectors(telling: _VectorBuilder) -> None:
     """Something made under a credential that was taken back since, for an owner who minds and in the eyes of all."""
     world = telling.world
     south = telling.world[SOUTH]
@@ -497,27 +574,27 @@ def _marks(telling: _Telling) -> None:
         '@id("wary") @mode("defer") @reason("input_marked_unseen") @needs("approval(class=data-steward)")\n'
         'forbid(principal, action == Action::"materialize", resource) when { context.input_marked };'
     )
-    world.tell(south.owner_policy(6, released=("standing", START + YEAR), rules=rules))
-    telling.ask(institute.intent("plain/unmarked", inputs=telling.inputs, run="unmarked"))
-    world.tell(south.revoke(south.credentials["automation/main"][1].id))
-    telling.ask(institute.intent("plain/marked", inputs=telling.inputs, run="marked"))
-    telling.ask(institute.intent("plain/marked", inputs=telling.inputs[:1], run="half"))
+    world.distribute_records(south.owner_policy(6, released=("standing", START + YEAR), rules=rules))
+    telling.request_votes(institute.intent("plain/unmarked", inputs=telling.inputs, run="unmarked"))
+    world.distribute_records(south.revoke(south.credentials["automation/main"][1].id))
+    telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs, run="marked"))
+    telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs[:1], run="half"))
     # Said again, more often than a vote has room for, it is said once.
     again = [
         south.suspend(south.credentials["automation/main"][1].id, START + YEAR + n)
         for n in range(ADVERSE_PER_VOTE_MAX + 4)
     ]
-    world.tell(*again)
-    telling.ask(institute.intent("plain/marked", inputs=telling.inputs, run="often"))
+    world.distribute_records(*again)
+    telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs, run="often"))
     # An ask that rests on another intent, whose credential was taken back: nobody reads what was made under that.
     other = institute.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
-    world.tell(other, institute.revoke(other.id))
-    telling.ask(
+    world.distribute_records(other, institute.revoke(other.id))
+    telling.request_votes(
         institute.intent("plain/beside"), institute.intent("plain/x", who="automation/other", run="x")
     )
 
 
-def _descendants(telling: _Telling) -> None:
+def _add_invalidated_ancestor_vectors(telling: _VectorBuilder) -> None:
     """Something whose input was found wrong since: said by who owns a part of it, by who owns none, and often."""
     world = telling.world
     institute, south, board = world[INSTITUTE], world[SOUTH], world[BOARD]
@@ -533,157 +610,176 @@ def _descendants(telling: _Telling) -> None:
             ),
         ),
     ):
-        world.tell(*observations)
-        telling.ask(institute.intent("plain/below", inputs=(telling.made,), run=run))
+        world.distribute_records(*observations)
+        telling.request_votes(institute.intent("plain/below", inputs=(telling.made,), run=run))
     if telling.edition >= Edition.FOURTH:
-        _out_of_date(telling)
+        _add_withdrawal_vectors(telling)
     # Of what was not made it says what every report does.
     intent = institute.intent("plain/beside", run="intended")
-    world.tell(institute.observe(intent.id, "disputed", claim=ANCESTOR_FAILED))
-    telling.ask(intent)
+    world.distribute_records(institute.observe(intent.id, "disputed", claim=ANCESTOR_FAILED))
+    telling.request_votes(intent)
 
 
-def _out_of_date(telling: _Telling) -> None:
+def _add_withdrawal_vectors(telling: _VectorBuilder) -> None:
     """A withdrawal has reached an input: by a mark of a stranger, by a mark of the writer, and by its verification."""
     world, north = telling.world, telling.world[NORTH]
-    made = north.actuate(telling.ask(north.intent("plain/listed", run="listed")).permit.record).id
+    made = north.record_materialization(
+        telling.request_votes(north.intent("plain/listed", run="listed")).permit.record
+    ).id
     body = Observation(salt=NO_SALT, claim=ANCESTOR_FAILED, parameters={"cause": OUT_OF_DATE})
     marks = [
         world[each].node.create_record("observation", body, START, subject=(made,), outcome="disputed")
         for each in (BOARD, NORTH)
     ]
-    for number, observation in enumerate((*marks, north.verified(made, OUT_OF_DATE, outcome="failed"))):
-        world.tell(observation)
-        telling.ask(north.intent("plain/from_listed", inputs=(made,), run=f"withdrawn-{number}"))
+    for number, observation in enumerate(
+        (*marks, north.sign_verification(made, OUT_OF_DATE, outcome="failed"))
+    ):
+        world.distribute_records(observation)
+        telling.request_votes(north.intent("plain/from_listed", inputs=(made,), run=f"withdrawn-{number}"))
 
 
-def _unbound(telling: _Telling) -> None:
+def _add_unbound_input_vectors(telling: _VectorBuilder) -> None:
     """Inputs whose content no digest binds: read by their writer and by another member, under each rule of policy."""
     world, institute, north = telling.world, telling.world[INSTITUTE], telling.world[NORTH]
     nothing = Content(digest=sha256(b""), size=0, media_type="", bound_by="nothing")
     for name in ("loose", "unsaid", "bound"):
-        made = institute.actuate(permit_of(world, institute.intent(f"plain/{name}")), content=nothing)
-        telling.ask(institute.intent("plain/next", inputs=(made.id,), run=name))
-        telling.ask(north.intent("plain/next", inputs=(made.id,), run=name))
+        made = institute.record_materialization(
+            obtain_permit(world, institute.intent(f"plain/{name}")), content=nothing
+        )
+        telling.request_votes(institute.intent("plain/next", inputs=(made.id,), run=name))
+        telling.request_votes(north.intent("plain/next", inputs=(made.id,), run=name))
 
 
-def _salted(telling: _Telling) -> None:
+def _add_salted_digest_vector(telling: _VectorBuilder) -> None:
     """An input of another member with a salted digest. It binds the content, although no voter can compute it."""
     world, institute = telling.world, telling.world[INSTITUTE]
     content = Content(digest=sha256(b"salted"), size=12, media_type="text/csv", rows=1, salted=True)
-    made = institute.actuate(permit_of(world, institute.intent("plain/salted")), content=content)
-    telling.ask(world[NORTH].intent("plain/of_salted", inputs=(made.id,), run="salted"))
+    made = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/salted")), content=content
+    )
+    telling.request_votes(world[NORTH].intent("plain/of_salted", inputs=(made.id,), run="salted"))
 
 
-def _begun_together(telling: _Telling) -> None:
+def _add_multi_partition_start_vectors(telling: _VectorBuilder) -> None:
     """Inputs under a start of many partitions, which covers them or not."""
     world, institute = telling.world, telling.world[INSTITUTE]
     items = tuple(OutputPartition(generation=1, partition=day) for day in ("1", "2", "3"))
     for run, last in (("covered", "2"), ("beyond", "1")):
         group = PartitionGroup(asset=f"{INSTITUTE}/plain/{run}", items=items)
-        permit = permit_of(world, institute.intent(groups=(group,), run=run))
-        made = institute.actuate(permit, last=last, partition="2")
-        telling.ask(institute.intent("plain/next", inputs=(made.id,), run=run))
+        permit = obtain_permit(world, institute.intent(groups=(group,), run=run))
+        made = institute.record_materialization(permit, last=last, partition="2")
+        telling.request_votes(institute.intent("plain/next", inputs=(made.id,), run=run))
 
 
-def _followed(telling: _Telling) -> None:
+def _add_column_class_vectors(telling: _VectorBuilder) -> None:
     """Columns that one asset classes, in tables that nobody classed."""
     north = telling.world[NORTH]
 
-    def output(name: str, *columns: str, **more: Any) -> PartitionGroup:
+    def build_output(name: str, *columns: str, **more: Any) -> PartitionGroup:
         return PartitionGroup(f"{NORTH}/{name}", (OutputPartition(generation=1),), columns, **more)
 
-    def made(group: PartitionGroup, **changes: Any) -> tuple[bytes]:
+    def materialize(group: PartitionGroup, **changes: Any) -> tuple[bytes]:
         return (
-            north.actuate(permit_of(telling.world, north.intent(groups=(group,), run="made")), **changes).id,
+            north.record_materialization(
+                obtain_permit(telling.world, north.intent(groups=(group,), run="made")), **changes
+            ).id,
         )
 
-    def ask(run: str, *groups: PartitionGroup) -> None:
-        telling.ask(north.intent(groups=groups, purpose="survival_study", run=run))
+    def request_votes(run: str, *groups: PartitionGroup) -> None:
+        telling.request_votes(north.intent(groups=groups, purpose="survival_study", run=run))
 
-    source = made(output("classed", "AGE", "inst", "time", "Größe"))
+    source = materialize(build_output("classed", "AGE", "inst", "time", "Größe"))
     notes = (
         ColumnAnnotation("sex", sources=("inst",)),
         ColumnAnnotation("status", ("quasi_identifier", "plain")),
     )
-    ask(
+    request_votes(
         "followed",
-        output("plain/declared", "age", "time", "sex", "status", "GRÖSSE", inputs=source, column_notes=notes),
-        output("plain/undeclared", inputs=source, column_notes=notes),
-        output("plain/child", parents=(1,)),
-        output("lowered", "age", "Inst", "time", inputs=source),
+        build_output(
+            "plain/declared", "age", "time", "sex", "status", "GRÖSSE", inputs=source, column_notes=notes
+        ),
+        build_output("plain/undeclared", inputs=source, column_notes=notes),
+        build_output("plain/child", parents=(1,)),
+        build_output("lowered", "age", "Inst", "time", inputs=source),
     )
     for name, column in (("within", "time"), ("beyond", "Inst")):
         intent = north.intent(f"plain/{name}", inputs=source, purpose="survival_study")
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=(column,))
-        version = north.actuate(permit_of(telling.world, intent), content=content)
-        ask(name, output("plain/reader", inputs=(version.id,)))
+        version = north.record_materialization(obtain_permit(telling.world, intent), content=content)
+        request_votes(name, build_output("plain/reader", inputs=(version.id,)))
     if telling.edition >= Edition.FOURTH:
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=("inst_x", "time_x"))
-        joined = made(output("plain/joined", inputs=source), content=content)
-        ask("joined", output("plain/after-join", "inst_x:1", "time_x", "inst", inputs=joined))
+        joined = materialize(build_output("plain/joined", inputs=source), content=content)
+        request_votes("joined", build_output("plain/after-join", "inst_x:1", "time_x", "inst", inputs=joined))
         names = ("homeZIPCode2", "Born_x", "zip", "postzip_code")
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=names)
         read, renamed = (
-            made(output("plain/unnamed"), content=content),
+            materialize(build_output("plain/unnamed"), content=content),
             (ColumnAnnotation("z", sources=("zip code",)),),
         )
-        ask(
+        request_votes(
             "named",
-            output("named/undeclared", inputs=read, column_notes=renamed),
-            output("named/declared", *names, "z", column_notes=renamed),
-            output("named/listed", "zip_code", "born"),
+            build_output("named/undeclared", inputs=read, column_notes=renamed),
+            build_output("named/declared", *names, "z", column_notes=renamed),
+            build_output("named/listed", "zip_code", "born"),
         )
-        ask("after-named", output("plain/after-named", inputs=made(output("named/listed", "zip_code"))))
-    stated = tuple(ColumnAnnotation(name, ("stated",)) for name in _WIDE)
+        request_votes(
+            "after-named",
+            build_output("plain/after-named", inputs=materialize(build_output("named/listed", "zip_code"))),
+        )
+    stated = tuple(ColumnAnnotation(name, ("stated",)) for name in _WIDE_TABLE_COLUMNS)
     many = tuple(ColumnAnnotation("x", (f"class{n}",)) for n in range(STATE_ENTRIES_MAX + 1))
     groups = (
-        output("wide", *_WIDE),
-        output("plain/wide", column_notes=stated),
-        output("plain/x", column_notes=many),
+        build_output("wide", *_WIDE_TABLE_COLUMNS),
+        build_output("plain/wide", column_notes=stated),
+        build_output("plain/x", column_notes=many),
     )
-    telling.ask(north.intent(groups=groups, run="wide"))
+    telling.request_votes(north.intent(groups=groups, run="wide"))
     release = north.transition(f"{NORTH}/plain/free")
-    telling.world.tell(release)
-    ask("released", output("plain/free", "inst", "time", inputs=source))
-    telling.world.tell(north.revoke(release.id), only=[BOARD])
-    ask("struck", output("plain/free", inputs=source))
+    telling.world.distribute_records(release)
+    request_votes("released", build_output("plain/free", "inst", "time", inputs=source))
+    telling.world.distribute_records(north.revoke(release.id), only=[BOARD])
+    request_votes("struck", build_output("plain/free", inputs=source))
 
 
-def _crossed(telling: _Telling) -> None:
+def _add_cross_coalition_vectors(telling: _VectorBuilder) -> None:
     """Data that only another coalition of the writer has records of."""
     north = telling.world[NORTH]
     quasi = (ClassifiedColumns("quasi_identifier", keys=compute_column_key("inst")),)
     small = (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     crossings = {
-        "plain": crossing(NORTH),
-        "classed": crossing(NORTH, data_classes=("health",), column_classes=quasi, restrictions=small),
-        "named": crossing("outside.example", asset=f"{NORTH}/classed"),
-        "foreign": crossing(SOUTH, asset=f"{SOUTH}/classed"),
-        "owned": crossing(SOUTH, "outside.example", marked=True),
-        "higher": crossing(NORTH, "outside.example", tier=1, weight=900_000),
-        "preview": crossing(NORTH, realm="preview/pr-1"),
+        "plain": build_crossing_input(NORTH),
+        "classed": build_crossing_input(
+            NORTH, data_classes=("health",), column_classes=quasi, restrictions=small
+        ),
+        "named": build_crossing_input("outside.example", asset=f"{NORTH}/classed"),
+        "foreign": build_crossing_input(SOUTH, asset=f"{SOUTH}/classed"),
+        "owned": build_crossing_input(SOUTH, "outside.example", marked=True),
+        "higher": build_crossing_input(NORTH, "outside.example", tier=1, weight=900_000),
+        "preview": build_crossing_input(NORTH, realm="preview/pr-1"),
     }
     for run, variant in crossings.items():
         group = PartitionGroup(
             f"{NORTH}/plain/crossed", (OutputPartition(generation=1),), ("inst", "time"), crossings=(variant,)
         )
-        telling.ask(north.intent(groups=(group,), purpose="survival_study", run=run))
+        telling.request_votes(north.intent(groups=(group,), purpose="survival_study", run=run))
 
 
-def _extracts(telling: _Telling) -> None:
+def _add_extract_vectors(telling: _VectorBuilder) -> None:
     """An extract of a partner's asset, and tables that are made from an extract."""
     north, name = telling.world[NORTH], build_extract_id(NORTH, f"{SOUTH}/classed")
     extract = PartitionGroup(name, (OutputPartition(generation=1),), ("inst", "time"))
     child = PartitionGroup(f"{NORTH}/plain/child", (OutputPartition(generation=1),), parents=(0,))
-    telling.ask(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
-    made = north.actuate(permit_of(telling.world, north.intent(groups=(extract,), run="promoted")))
-    telling.ask(north.intent("plain/of_extract", inputs=(made.id,), run="of-extract"))
+    telling.request_votes(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
+    made = north.record_materialization(
+        obtain_permit(telling.world, north.intent(groups=(extract,), run="promoted"))
+    )
+    telling.request_votes(north.intent("plain/of_extract", inputs=(made.id,), run="of-extract"))
 
 
-def _replaced(telling: _Telling) -> None:
+def _add_class_obligation_vectors(telling: _VectorBuilder) -> None:
     """An obligation for a class of columns."""
-    telling.ask(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
+    telling.request_votes(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
     if telling.edition >= Edition.FIFTH:
         north, notes = (
             telling.world[NORTH],
@@ -692,48 +788,59 @@ def _replaced(telling: _Telling) -> None:
         group = PartitionGroup(
             f"{NORTH}/replaced", (OutputPartition(1),), ("inst", "site", "t"), column_notes=notes
         )
-        telling.ask(north.intent(groups=(group,), run="copied"))
+        telling.request_votes(north.intent(groups=(group,), run="copied"))
 
 
-def _exports(telling: _Telling) -> None:
+def _add_export_vectors(telling: _VectorBuilder) -> None:
     """Lists of columns, and the lines that hold against inherited classes."""
     north = telling.world[NORTH]
     content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=("ward", "work_email"))
-    source = north.actuate(
-        permit_of(telling.world, north.intent("plain/people", run="people")), content=content
+    source = north.record_materialization(
+        obtain_permit(telling.world, north.intent("plain/people", run="people")), content=content
     )
     notes = (
         ColumnAnnotation("contact", sources=("email",), copy_of=("email",)),
         *(ColumnAnnotation(name, sources=("work_email",)) for name in ("login", "mean_age")),
     )
 
-    def export(name: str, *columns: str, listed: bool = True) -> PartitionGroup:
+    def build_export_output(name: str, *columns: str, listed: bool = True) -> PartitionGroup:
         asset = f"{NORTH}/exports/{name}"
         return PartitionGroup(
             asset, (OutputPartition(1),), columns, (source.id,), column_notes=notes, listed=listed
         )
 
-    lists = (export(name, *_LISTED, "notes") for name in ("listed", "decided", "by_class"))
-    telling.ask(north.intent(groups=(export("unlisted"), *lists, export("any", listed=False)), run="exports"))
-    telling.ask(north.intent(groups=(export("listed", listed=False),), run="evading"))
+    lists = (
+        build_export_output(name, *_ALLOWED_COLUMNS, "notes") for name in ("listed", "decided", "by_class")
+    )
+    telling.request_votes(
+        north.intent(
+            groups=(build_export_output("unlisted"), *lists, build_export_output("any", listed=False)),
+            run="exports",
+        )
+    )
+    telling.request_votes(north.intent(groups=(build_export_output("listed", listed=False),), run="evading"))
     for name, column in (("within", "WARD"), ("beyond", "notes")):
-        permit = permit_of(telling.world, north.intent(groups=(export("listed", "ward"),), run=name))
-        version = north.actuate(permit, content=msgspec.structs.replace(content, columns=(column,)))
-        telling.ask(north.intent("plain/of_export", inputs=(version.id,), run=f"of-{name}"))
+        permit = obtain_permit(
+            telling.world, north.intent(groups=(build_export_output("listed", "ward"),), run=name)
+        )
+        version = north.record_materialization(
+            permit, content=msgspec.structs.replace(content, columns=(column,))
+        )
+        telling.request_votes(north.intent("plain/of_export", inputs=(version.id,), run=f"of-{name}"))
 
 
-def _reviews(telling: _Telling) -> None:
+def _add_code_review_vectors(telling: _VectorBuilder) -> None:
     """Authors and reviewers: a person, an agent, the agent's delegator, CI, and evidence of other code."""
     world = telling.world
     north = world[NORTH]
     both = {"actions": ("approve", "materialize")}
-    world.tell(
+    world.distribute_records(
         north.credential("person/author", **both),
         north.credential("person/reviewer", **both),
         north.credential("agent/coder", kind="agent", under="person/author", delegations=0, **both),
         north.credential("automation/ci", kind="automation", classes=("agent",), **both),
     )
-    stories = {
+    claims_by_asset = {
         "coded-by-nobody": (),
         "coded-by-a-person": (("person/author", AUTHORED),),
         "coded-by-both": (("person/author", AUTHORED), ("agent/coder", AUTHORED)),
@@ -743,56 +850,58 @@ def _reviews(telling: _Telling) -> None:
         "merged": (("automation/ci", REVIEWED),),
     }
     groups = []
-    for name, claims in stories.items():
+    for name, claims in claims_by_asset.items():
         source = sha256(name.encode())
         groups.append(
             PartitionGroup(f"{NORTH}/plain/{name}", (OutputPartition(generation=1),), source=source)
         )
-        north.holdings.admit([north.about_code(who, claim, source) for who, claim in claims])
-    telling.ask(north.intent(groups=tuple(groups), run="reviews"))
+        north.holdings.admit([north.sign_code_statement(who, claim, source) for who, claim in claims])
+    telling.request_votes(north.intent(groups=tuple(groups), run="reviews"))
     measured = north.intent(groups=(groups[3], groups[6]), run="reviews-measured")
     context = msgspec.structs.replace(CONTEXT, sources=(groups[3].source,))
-    telling.ask(measured, north.evidence(measured, context))
+    telling.request_votes(measured, north.evidence(measured, context))
 
 
-def _vouched(telling: _Telling) -> None:
+def _add_voucher_vectors(telling: _VectorBuilder) -> None:
     """Data of a recognised region: without a voucher, with one, altered, read again, and after a newer epoch."""
     world, region, replace = telling.world, telling.region, msgspec.structs.replace
-    border = Border(region, world, NORTH)
-    border.agree(_REGION[0])
-    crossed, wanted = border.crossing(released(region, _REGION[0]))
-    telling.ask(border.intent(crossed, run="unvouched"))
-    (voucher,) = border.carry(wanted)
+    border = CarrierMember(region, world, NORTH)
+    border.consent_to_transfer(_REGION[0])
+    crossed, voucher_subject = border.build_crossing(materialize_released_asset(region, _REGION[0]))
+    telling.request_votes(border.intent(crossed, run="unvouched"))
+    (voucher,) = border.run_carrier_round(voucher_subject)
     lowered = replace(crossed, state=replace(crossed.state, restrictions=()))
     foreign = replace(crossed.vouched, state=replace(crossed.vouched.state, data_classes=("foreign",)))
     for run, statement in (("altered", lowered), ("untranslated", replace(crossed, vouched=foreign))):
-        telling.ask(border.intent(statement, run=run))
-    made = world[NORTH].actuate(telling.ask(border.intent(crossed, run="vouched")).permit.record)
-    share(world, NORTH, INSTITUTE)
+        telling.request_votes(border.intent(statement, run=run))
+    made = world[NORTH].record_materialization(
+        telling.request_votes(border.intent(crossed, run="vouched")).permit.record
+    )
+    copy_execution_records(world, NORTH, INSTITUTE)
     institute = world[INSTITUTE]
-    telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="pooled"))
-    telling.ask(institute.intent("shared/of-nothing", run="of-nothing"))
-    newer = RecognizedEpoch(NO_SALT, successor(region, START - 10).to_bytes())
+    telling.request_votes(institute.intent("shared/pooled", inputs=[made.id], run="pooled"))
+    telling.request_votes(institute.intent("shared/of-nothing", run="of-nothing"))
+    newer = RecognizedEpoch(NO_SALT, build_next_epoch(region, START - 10).to_bytes())
     brought = world[BOARD].node.create_record("recognised_epoch", newer, START, subject=(region.genesis.id,))
     for name in world.members.keys() - {INSTITUTE}:
         world[name].holdings.admit([brought])
-    telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="struck"), voucher)
+    telling.request_votes(institute.intent("shared/pooled", inputs=[made.id], run="struck"), voucher)
 
 
-def _epochs(telling: _Telling) -> None:
+def _add_superseded_epoch_vector(telling: _VectorBuilder) -> None:
     """An input whose permit is of long after the next epoch began, by what its edition calls long."""
     world = telling.world
     late_s = EDITION_LIMITS[telling.edition].late_s
     institute = telling.world[INSTITUTE]
-    late = institute.actuate(permit_of(world, institute.intent("plain/late")))
+    late = institute.record_materialization(obtain_permit(world, institute.intent("plain/late")))
     for member in world.members.values():
-        member.holdings.adopt_epoch(successor(world, START - late_s - 1))
-    telling.ask(institute.intent("plain/superseded", inputs=(late.id,)))
+        member.holdings.adopt_epoch(build_next_epoch(world, START - late_s - 1))
+    telling.request_votes(institute.intent("plain/superseded", inputs=(late.id,)))
 
 
-def _everything(world: World) -> RecordSet:
+def _merge_record_sets(world: MemoryCoalition) -> RecordSet:
     """One member that holds what all of them hold."""
-    holdings = world[BOARD].holdings
+    record_set = world[BOARD].holdings
     for name in world.members:
-        share(world, name, BOARD)
-    return holdings
+        copy_execution_records(world, name, BOARD)
+    return record_set

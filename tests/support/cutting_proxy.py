@@ -18,7 +18,7 @@ from typing import Literal
 from comity.node.client import WorkerAccess
 from comity.node.node_dir.node_directory import NodeDirectory
 
-Cut = Literal["before", "after", "within"]
+CutPoint = Literal["before", "after", "within"]
 """`before` the node gets the request, `after` it has answered, or `within` its answer."""
 
 
@@ -28,12 +28,12 @@ class CuttingProxy:
 
     access: WorkerAccess
     home: NodeDirectory
-    cuts: deque[Cut] = field(default_factory=deque)
+    cuts: deque[CutPoint] = field(default_factory=deque)
     arrived: list[str] = field(default_factory=list)
     """The requests that the node has answered."""
 
     @contextmanager
-    def running(self) -> Generator[WorkerAccess]:
+    def serve(self) -> Generator[WorkerAccess]:
         """The access of a worker that goes through the proxy."""
         proxy, address = self, self.access.parse_address()
 
@@ -41,32 +41,32 @@ class CuttingProxy:
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                self.pass_on()
+                self.forward_request()
 
             def do_POST(self) -> None:
-                self.pass_on()
+                self.forward_request()
 
-            def pass_on(self) -> None:
+            def forward_request(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 cut = proxy.cuts.popleft() if proxy.cuts else None
                 self.close_connection = True
                 if cut == "before":
                     return
-                onward = address.create_connection(30.0)
+                upstream = address.create_connection(30.0)
                 try:
-                    onward.request(self.command, self.path, body or None, dict(self.headers))
+                    upstream.request(self.command, self.path, body or None, dict(self.headers))
                 except ConnectionRefusedError:
                     # The node does not run. The next request that it could answer is cut.
                     if cut is not None:
                         proxy.cuts.appendleft(cut)
                     return
-                answer = onward.getresponse()
-                data = answer.read()
-                onward.close()
+                response = upstream.getresponse()
+                data = response.read()
+                upstream.close()
                 proxy.arrived.append(f"{self.command} {self.path}")
                 if cut == "after":
                     return
-                self.send_response(answer.status)
+                self.send_response(response.status)
                 self.send_header("Content-Length", str(len(data)))
                 self.end_headers()
                 self.wfile.write(data[: len(data) // 2] if cut == "within" else data)

@@ -36,28 +36,30 @@ STATEMENTS_MAX: Final = 5_000
 
 
 @contextmanager
-def quick_databases() -> Iterator[None]:
+def speed_up_dagster_databases() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ScriptDirectory, "from_config", _migrations(ScriptDirectory.from_config))
+        patch.setattr(ScriptDirectory, "from_config", _cache_migrations(ScriptDirectory.from_config))
         for module in MODULES:
-            patch.setattr(module, "create_engine", _engine_of)
-        patch.setattr(events_in_memory, "SqlEventLogStorageMetadata", _Tables(SqlEventLogStorageMetadata))
-        patch.setattr(runs_in_memory, "RunStorageSqlMetadata", _Tables(RunStorageSqlMetadata))
+            patch.setattr(module, "create_engine", _get_or_create_engine)
+        patch.setattr(
+            events_in_memory, "SqlEventLogStorageMetadata", _CachedSchema(SqlEventLogStorageMetadata)
+        )
+        patch.setattr(runs_in_memory, "RunStorageSqlMetadata", _CachedSchema(RunStorageSqlMetadata))
         for module in (events_in_memory, runs_in_memory):
             # Nothing migrates a database in memory.
             patch.setattr(module, "stamp_alembic_rev", lambda *_: None)
-        patch.setattr(events_in_memory.InMemoryEventLogStorage, "_connect", _events)
+        patch.setattr(events_in_memory.InMemoryEventLogStorage, "_connect", _connect_event_log)
         patch.setattr(runs_in_memory.InMemoryRunStorage, "connect", lambda runs: runs._engine.begin())
         yield
 
 
 @contextmanager
-def _events(storage: events_in_memory.InMemoryEventLogStorage) -> Iterator[db.Connection]:
+def _connect_event_log(storage: events_in_memory.InMemoryEventLogStorage) -> Iterator[db.Connection]:
     with storage._db_lock, storage._engine.begin() as connection:
         yield connection
 
 
-class _Tables:
+class _CachedSchema:
     """The empty tables of a new database in memory. They are created once, and then copied."""
 
     def __init__(self, described: db.MetaData) -> None:
@@ -75,52 +77,54 @@ class _Tables:
             empty.backup(database)
 
 
-def _migrations(read: Any) -> Any:
-    known = dict[str | None, ScriptDirectory]()
+def _cache_migrations(read: Any) -> Any:
+    cache = dict[str | None, ScriptDirectory]()
 
     def read_once(config: Config) -> ScriptDirectory:
-        place = config.get_main_option("script_location")
-        if place not in known:
-            known[place] = read(config)
-        return known[place]
+        location = config.get_main_option("script_location")
+        if location not in cache:
+            cache[location] = read(config)
+        return cache[location]
 
     return read_once
 
 
-_kept = dict[str, db.Engine]()
+_engines_by_url = dict[str, db.Engine]()
 
 
-def _engine_of(url: str, *, poolclass: Any, connect_args: Mapping[str, float] | None = None) -> db.Engine:
-    if url not in _kept:
+def _get_or_create_engine(
+    url: str, *, poolclass: Any, connect_args: Mapping[str, float] | None = None
+) -> db.Engine:
+    if url not in _engines_by_url:
         options = {**(connect_args or {}), "check_same_thread": False}
-        made = db.create_engine(url, poolclass=db.QueuePool, connect_args=options)
+        engine = db.create_engine(url, poolclass=db.QueuePool, connect_args=options)
         if "mode=memory" in url:
             # Dagster would set this anew for each statement.
-            db.event.listen(made, "connect", lambda opened, _: opened.execute("PRAGMA foreign_keys=ON"))
+            db.event.listen(engine, "connect", lambda opened, _: opened.execute("PRAGMA foreign_keys=ON"))
         else:
             # Dagster disposes of such an engine after each event.
-            made.dispose = lambda: None
+            engine.dispose = lambda: None
         # Statements are compiled for a dialect, and are found by it.
-        made.dialect = made.pool._dialect = _first().dialect
-        made._compiled_cache = _first()._compiled_cache
-        db.event.listen(made, "connect", _without_waiting)
-        _kept[url] = made
-    return _kept[url]
+        engine.dialect = engine.pool._dialect = _get_template_engine().dialect
+        engine._compiled_cache = _get_template_engine()._compiled_cache
+        db.event.listen(engine, "connect", _disable_sync)
+        _engines_by_url[url] = engine
+    return _engines_by_url[url]
 
 
 def close_databases() -> None:
     """Close what was opened since the last time."""
-    while _kept:
-        _kept.popitem()[1].pool.dispose()
+    while _engines_by_url:
+        _engines_by_url.popitem()[1].pool.dispose()
 
 
 @functools.cache
-def _first() -> db.Engine:
-    made = db.create_engine("sqlite://", query_cache_size=STATEMENTS_MAX)
-    with made.connect():
+def _get_template_engine() -> db.Engine:
+    engine = db.create_engine("sqlite://", query_cache_size=STATEMENTS_MAX)
+    with engine.connect():
         # Its first connection tells the dialect what this SQLite can do.
-        return made
+        return engine
 
 
-def _without_waiting(connection: sqlite3.Connection, _: object) -> None:
+def _disable_sync(connection: sqlite3.Connection, _: object) -> None:
     connection.execute("PRAGMA synchronous=OFF")

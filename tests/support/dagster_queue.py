@@ -33,7 +33,7 @@ COORDINATOR = {"module": "comity.dagster_bridge", "class": "GovernedRunCoordinat
 
 
 @dataclass
-class Queue:
+class RunQueue:
     """Runs of one code location. `turn` is one round of the queue's daemon."""
 
     instance: dg.DagsterInstance
@@ -78,83 +78,83 @@ class Queue:
             op_selection=None,
             asset_selection=keys,
         )
-        found = location.get_job(selector)
+        remote_job = location.get_job(selector)
         plan = location.get_execution_plan(
-            found, config or {}, step_keys_to_execute=None, known_state=None, instance=self.instance
+            remote_job, config or {}, step_keys_to_execute=None, known_state=None, instance=self.instance
         )
-        given = dict(tags or {})
+        run_tags = dict(tags or {})
         if last:
-            given |= {
+            run_tags |= {
                 "dagster/asset_partition_range_start": partition,
                 "dagster/asset_partition_range_end": last,
             }
         elif partition:
-            given["dagster/partition"] = partition
+            run_tags["dagster/partition"] = partition
         run = self.instance.create_run(
-            job_name=found.name,
+            job_name=remote_job.name,
             run_id=run_id,
             run_config=config or {},
             status=dg.DagsterRunStatus.NOT_STARTED,
-            tags=given,
+            tags=run_tags,
             root_run_id=again,
             parent_run_id=again,
             step_keys_to_execute=None,
             execution_plan_snapshot=plan.execution_plan_snapshot,
-            job_snapshot=found.job_snapshot,
-            parent_job_snapshot=found.parent_job_snapshot,
-            asset_selection=found.asset_selection,
+            job_snapshot=remote_job.job_snapshot,
+            parent_job_snapshot=remote_job.parent_job_snapshot,
+            asset_selection=remote_job.asset_selection,
             asset_check_selection=None,
             resolved_op_selection=None,
             op_selection=None,
-            remote_job_origin=found.get_remote_origin(),
-            job_code_origin=found.get_python_origin(),
+            remote_job_origin=remote_job.get_remote_origin(),
+            job_code_origin=remote_job.get_python_origin(),
             asset_graph=workspace.asset_graph,
         )
         self.instance.submit_run(run.run_id, workspace)
         return run.run_id
 
-    def turn(self, times: int = 1) -> None:
+    def run_daemon_iterations(self, times: int = 1) -> None:
         for _ in range(times):
             self.coordinator._polled_at = float("-inf")
             daemon = create_daemon_of_type(QueuedRunCoordinatorDaemon.daemon_type(), self.instance)
             assert isinstance(daemon, QueuedRunCoordinatorDaemon)
             list(daemon.run_iteration(self.process))
 
-    def run(self, run_id: str) -> dg.DagsterRun:
-        found = self.instance.get_run_by_id(run_id)
-        assert found is not None
-        return found
+    def get_run(self, run_id: str) -> dg.DagsterRun:
+        dagster_run = self.instance.get_run_by_id(run_id)
+        assert dagster_run is not None
+        return dagster_run
 
-    def status(self, run_id: str) -> str:
-        return self.run(run_id).status.value
+    def get_status(self, run_id: str) -> str:
+        return self.get_run(run_id).status.value
 
-    def tags(self, run_id: str) -> dict[str, str]:
+    def get_comity_tags(self, run_id: str) -> dict[str, str]:
         """Our own tags of a run, without what differs each time."""
         return {
             key.removeprefix("comity/"): value
-            for key, value in self.run(run_id).tags.items()
+            for key, value in self.get_run(run_id).tags.items()
             if key.startswith("comity/")
         }
 
-    def time(self, run_id: str, tag: str) -> int:
+    def get_tag_timestamp(self, run_id: str, tag: str) -> int:
         """A time in one of our tags, in seconds since 1970. It is written so that people can read it."""
-        text = self.tags(run_id)[tag]
+        text = self.get_comity_tags(run_id)[tag]
         return int(datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ").replace(tzinfo=UTC).timestamp())
 
-    def told(self, run_id: str) -> list[tuple[str, dict[str, Any]]]:
+    def list_bridge_messages(self, run_id: str) -> list[tuple[str, dict[str, Any]]]:
         """The messages in a run's log with their metadata, those that the bridge wrote."""
-        found: list[tuple[str, dict[str, Any]]] = []
+        messages: list[tuple[str, dict[str, Any]]] = []
         for entry in self.instance.all_logs(run_id):
             event = entry.dagster_event
             if event is None or event.event_type_value != "ENGINE_EVENT":
                 continue
-            teller, _, message = (event.message or "").partition("] ")
-            if teller.startswith("[Governed"):
+            prefix, _, message = (event.message or "").partition("] ")
+            if prefix.startswith("[Governed"):
                 metadata = event.engine_event_data.metadata
-                found.append((message, {key: _plain(value) for key, value in metadata.items()}))
-        return found
+                messages.append((message, {key: _unwrap_metadata(value) for key, value in metadata.items()}))
+        return messages
 
-    def events(self, run_id: str) -> list[str]:
+    def list_event_types(self, run_id: str) -> list[str]:
         return [
             each.dagster_event.event_type_value
             for each in self.instance.all_logs(run_id)
@@ -162,11 +162,11 @@ class Queue:
         ]
 
     @property
-    def launched(self) -> Sequence[str]:
+    def launched_run_ids(self) -> Sequence[str]:
         return RecordingLauncher.launched
 
 
-def _plain(value: Any) -> Any:
+def _unwrap_metadata(value: Any) -> Any:
     """Metadata as Python values: a table as its rows."""
     if isinstance(value, dg.TableMetadataValue):
         return [dict(row.data) for row in value.records]
@@ -174,7 +174,7 @@ def _plain(value: Any) -> Any:
 
 
 @functools.cache
-def _empty_instance() -> tempfile.TemporaryDirectory[str]:
+def _create_instance_template() -> tempfile.TemporaryDirectory[str]:
     """A folder with the databases of an instance that has seen nothing: Dagster takes half a second to make them."""
     folder = tempfile.TemporaryDirectory(prefix="empty-instance-")
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(folder.name)) as instance:
@@ -183,7 +183,7 @@ def _empty_instance() -> tempfile.TemporaryDirectory[str]:
 
 
 @contextmanager
-def queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Generator[Queue]:
+def open_run_queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Generator[RunQueue]:
     """An instance in a folder, whose code location is a file of definitions."""
     config = {
         "inner": {"module": "recording_launcher", "class": "RecordingLauncher"},
@@ -196,7 +196,7 @@ def queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Genera
         **settings,
     }
     if not place.exists():
-        shutil.copytree(_empty_instance().name, place)
+        shutil.copytree(_create_instance_template().name, place)
     RecordingLauncher.clear()
     sys.modules.pop(definitions.stem, None)
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(place), overrides=overrides)) as instance:
@@ -210,4 +210,4 @@ def queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Genera
         )
         target: Any = vars(test_utils)["InProcessTestWorkspaceLoadTarget"](origin)
         with WorkspaceProcessContext(instance, target) as process:
-            yield Queue(instance, process)
+            yield RunQueue(instance, process)

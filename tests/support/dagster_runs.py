@@ -35,8 +35,8 @@ def materialize(
 ) -> dg.ExecuteInProcessResult:
     """Govern these assets by the node and run them as `dg.materialize` does, which no launcher sees."""
     # A folder without code. Otherwise each run would hash all of this folder.
-    given: dict[str, Any] = {"wait_max_s": 0.0, "code_root": node.home, **options}
-    govern(dg.Definitions(assets=list(assets)), home=node.home, **given)
+    govern_options: dict[str, Any] = {"wait_max_s": 0.0, "code_root": node.home, **options}
+    govern(dg.Definitions(assets=list(assets)), home=node.home, **govern_options)
     return dg.materialize(
         list(assets),
         selection=list(select) if select is not None else None,
@@ -48,43 +48,47 @@ def materialize(
     )
 
 
-async def run_beside(assets: Sequence[Any], **options: Any) -> dg.ExecuteInProcessResult:
+async def materialize_in_thread(assets: Sequence[Any], **options: Any) -> dg.ExecuteInProcessResult:
     """Materialize assets in a thread, while the nodes of the test go on in the event loop."""
     return await trio.to_thread.run_sync(
         functools.partial(dg.materialize, assets, **{"raise_on_error": False, **options})
     )
 
 
-def failure(result: dg.ExecuteInProcessResult, step: str) -> tuple[str, dict[str, Any]]:
+def get_step_failure(result: dg.ExecuteInProcessResult, step: str) -> tuple[str, dict[str, Any]]:
     """Description and metadata values with which a step failed."""
     for event in result.all_events:
         if event.is_step_failure and event.step_key == step:
-            found = event.step_failure_data.user_failure_data
-            assert found is not None, event.step_failure_data.error
-            return found.description or "", {key: entry.value for key, entry in found.metadata.items()}
+            failure_data = event.step_failure_data.user_failure_data
+            assert failure_data is not None, event.step_failure_data.error
+            return failure_data.description or "", {
+                key: entry.value for key, entry in failure_data.metadata.items()
+            }
     raise AssertionError(f"step {step} did not fail")
 
 
-def materialized(result: dg.ExecuteInProcessResult) -> dict[str, dict[str, Any]]:
+def get_materialization_metadata(result: dg.ExecuteInProcessResult) -> dict[str, dict[str, Any]]:
     """Metadata values of every materialization, by asset and partition."""
-    found: dict[str, dict[str, Any]] = {}
+    metadata_by_asset: dict[str, dict[str, Any]] = {}
     for event in result.all_events:
         if event.event_type_value == "ASSET_MATERIALIZATION":
-            made = event.step_materialization_data.materialization
-            name = "/".join(made.asset_key.path) + (f"[{made.partition}]" if made.partition else "")
-            found[name] = {key: entry.value for key, entry in made.metadata.items()}
-    return found
+            materialization = event.step_materialization_data.materialization
+            name = "/".join(materialization.asset_key.path) + (
+                f"[{materialization.partition}]" if materialization.partition else ""
+            )
+            metadata_by_asset[name] = {key: entry.value for key, entry in materialization.metadata.items()}
+    return metadata_by_asset
 
 
-def stripped(result: dg.ExecuteInProcessResult) -> list[str]:
+def normalize_event_log(result: dg.ExecuteInProcessResult) -> list[str]:
     """The event log as Dagster writes it, without what differs between any two runs.
 
     Frames of the gate in the trace of an exception are left out: whoever reads a trace sees who was called.
     """
-    return [_stripped(json.loads(dg.serialize_value(event))) for event in result.all_events]
+    return [_normalize_event(json.loads(dg.serialize_value(event))) for event in result.all_events]
 
 
-_DIFFERS: Final = (
+_VOLATILE_PATTERNS: Final = (
     (re.compile(r"[0-9a-f]{8}-(?:[0-9a-f]{4}-){3}[0-9a-f]{12}"), "<id>"),
     # The code version of an asset without one is the run's id, and its data version is made from that.
     (re.compile(r"\b[0-9a-f]{40,64}\b"), "<digest>"),
@@ -94,22 +98,22 @@ _DIFFERS: Final = (
     # A trace has the folders of the clone and of the environment, which may have any name.
     (re.compile(r'File \\"[^"]*/'), 'File \\"'),
 )
-_TIMES: Final = frozenset({"timestamp", "duration_ms", "pid", "batch_id", "log_key"})
+_VOLATILE_KEYS: Final = frozenset({"timestamp", "duration_ms", "pid", "batch_id", "log_key"})
 
 
-def _stripped(value: Any) -> str:
-    text = json.dumps(_without_times(value), sort_keys=True)
-    for pattern, instead in _DIFFERS:
-        text = pattern.sub(instead, text)
+def _normalize_event(value: Any) -> str:
+    text = json.dumps(_drop_volatile_fields(value), sort_keys=True)
+    for pattern, placeholder in _VOLATILE_PATTERNS:
+        text = pattern.sub(placeholder, text)
     return text
 
 
-def _without_times(value: Any) -> Any:
+def _drop_volatile_fields(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _without_times(each) for key, each in value.items() if key not in _TIMES}
+        return {key: _drop_volatile_fields(each) for key, each in value.items() if key not in _VOLATILE_KEYS}
     if isinstance(value, list):
         return [
-            _without_times(each)
+            _drop_volatile_fields(each)
             for each in value
             if not re.search("/comity/(dagster_bridge|steps)/", str(each)[:400])
         ]

@@ -18,16 +18,16 @@ import dagster as dg
 from dagster._core.instance import InstanceRef
 
 from comity.node.launching.dagster_webserver import Launch, OrchestratorError, RunState, Webserver
-from ports import free_ports
+from ports import find_free_ports
 
 DEADLINE_S = 120.0
 """Two programs that import Dagster and load a code location, on a busy machine."""
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 """A run takes seconds, and each look costs the webserver a query."""
 
 
 @dataclass
-class Service:
+class DagsterDeployment:
     """A webserver and a daemon that run. Either may be ended and begun again.
 
     Both ask one server of the code location, as in most deployments. Otherwise each starts a server of its own, which
@@ -45,17 +45,17 @@ class Service:
     def web(self) -> Webserver:
         return Webserver(f"http://127.0.0.1:{self.port}")
 
-    def begin(self, name: str) -> None:
+    def start_process(self, name: str) -> None:
         code = ["--grpc-host", "127.0.0.1", "--grpc-port", str(self.code_port)]
-        words = {
+        commands = {
             "code": ["dagster", "api", "grpc", "-h", "127.0.0.1", "-p", str(self.code_port)],
             "webserver": ["dagster_webserver", "-h", "127.0.0.1", "-p", str(self.port), *code],
             "daemon": ["dagster._daemon", "run", *code],
         }
-        words["code"] += ["-f", str(self.definitions)]
+        commands["code"] += ["-f", str(self.definitions)]
         log = (self.place / f"{name}.log").open("ab")
         self.processes[name] = subprocess.Popen(
-            [sys.executable, "-m", *words[name]],
+            [sys.executable, "-m", *commands[name]],
             cwd=self.definitions.parent,
             env={**os.environ, "DAGSTER_HOME": str(self.place), "DAGSTER_DISABLE_TELEMETRY": "1"},
             stdout=log,
@@ -63,59 +63,61 @@ class Service:
         )
         log.close()
 
-    def end(self, name: str, *, kill: bool = False) -> None:
+    def stop_process(self, name: str, *, kill: bool = False) -> None:
         process = self.processes.pop(name)
         process.kill() if kill else process.terminate()
         process.wait(30)
 
-    def until(self, condition: Callable[[], Any], what: str) -> Any:
+    def wait_until(self, condition: Callable[[], Any], what: str) -> Any:
         """Ask until something is so."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             try:
-                found = condition()
+                result = condition()
             except OrchestratorError:
-                found = None
-            if found:
-                return found
+                result = None
+            if result:
+                return result
             for name, process in self.processes.items():
-                assert process.poll() is None, f"{name} has ended: {self.tail(name)}"
-            assert time.monotonic() < deadline, f"waited for {what}: {self.tail('daemon')}"
-            self.pause.wait(LOOK_EVERY_S)
+                assert process.poll() is None, f"{name} has ended: {self.read_log_tail(name)}"
+            assert time.monotonic() < deadline, f"waited for {what}: {self.read_log_tail('daemon')}"
+            self.pause.wait(POLL_INTERVAL_S)
 
-    def tail(self, name: str) -> str:
+    def read_log_tail(self, name: str) -> str:
         return (self.place / f"{name}.log").read_text(errors="replace")[-3_000:]
 
     def launch(self, *assets: str, job: str = "__ASSET_JOB", **wanted: Any) -> str:
         return self.web.launch(Launch(self.web.find(job), assets, **wanted))
 
-    def run_until(self, run: str, *statuses: str, **tags: str) -> RunState:
+    def wait_for_run(self, run: str, *statuses: str, **tags: str) -> RunState:
         """Wait until a run is so, by its status and its tags."""
 
-        def so() -> RunState | None:
+        def get_matching_state() -> RunState | None:
             state = self.web.get_run_state(run)
-            told = all(state.tags.get(f"comity/{name}") == value for name, value in tags.items())
-            return state if state.status in statuses and told else None
+            tags_match = all(state.tags.get(f"comity/{name}") == value for name, value in tags.items())
+            return state if state.status in statuses and tags_match else None
 
-        found: RunState = self.until(so, f"run {run} to be {statuses} {tags}")
-        return found
+        result: RunState = self.wait_until(get_matching_state, f"run {run} to be {statuses} {tags}")
+        return result
 
-    def metadata(self, run: str) -> list[dict[str, Any]]:
+    def list_bridge_events(self, run: str) -> list[dict[str, Any]]:
         """What the run page shows of the bridge's events: message, and the labels of the metadata."""
-        said = self.web.ask(_EVENTS, {"run": run})["logsForRun"]
+        logs = self.web.ask(_EVENTS_QUERY, {"run": run})["logsForRun"]
         return [
             {"message": event["message"], "metadata": [entry["label"] for entry in event["metadataEntries"]]}
-            for event in said["events"]
+            for event in logs["events"]
             if event["__typename"] == "EngineEvent" and event["message"].startswith("[Governed")
         ]
 
 
-_EVENTS = """query($run: ID!) { logsForRun(runId: $run) { ... on EventConnection { events { __typename
+_EVENTS_QUERY = """query($run: ID!) { logsForRun(runId: $run) { ... on EventConnection { events { __typename
   ... on MessageEvent { message } ... on EngineEvent { metadataEntries { label } } } } } }"""
 
 
 @contextmanager
-def service(place: Path, definitions: Path, home: Path, **settings: Any) -> Generator[Service]:
+def run_dagster_deployment(
+    place: Path, definitions: Path, home: Path, **settings: Any
+) -> Generator[DagsterDeployment]:
     """Webserver and daemon of an instance with the governed launcher and queue, unless `settings` name others."""
     place.mkdir(exist_ok=True)
     config = {
@@ -136,16 +138,19 @@ def service(place: Path, definitions: Path, home: Path, **settings: Any) -> Gene
     # Programs that make the tables of one new instance at a time would be in each other's way.
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(place))) as instance:
         instance.get_runs(limit=1)
-    port, code_port = free_ports(2)
-    made = Service(place, definitions, port, code_port)
+    port, code_port = find_free_ports(2)
+    deployment = DagsterDeployment(place, definitions, port, code_port)
     try:
-        made.begin("code")
-        made.until(lambda: "Started Dagster code server" in made.tail("code"), "the server of the code")
-        made.begin("webserver")
-        made.begin("daemon")
-        made.until(lambda: made.web.ask("{ version }", {}), "the webserver")
-        yield made
+        deployment.start_process("code")
+        deployment.wait_until(
+            lambda: "Started Dagster code server" in deployment.read_log_tail("code"),
+            "the server of the code",
+        )
+        deployment.start_process("webserver")
+        deployment.start_process("daemon")
+        deployment.wait_until(lambda: deployment.web.ask("{ version }", {}), "the webserver")
+        yield deployment
     finally:
-        for name in list(made.processes):
+        for name in list(deployment.processes):
             # Each takes ten seconds to end by itself.
-            made.end(name, kill=True)
+            deployment.stop_process(name, kill=True)

@@ -8,13 +8,13 @@ from typing import Any
 from comity.steps.dbt.internals import DbtModel
 
 
-class Settings(dict[str, Any]):
+class FakeModelConfig(dict[str, Any]):
     @property
     def materialized(self) -> str:
         return self.get("materialized", "table")
 
 
-class Adapted:
+class FakeDbtAdapter:
     """A real database, with as much of dbt's adapter as a model needs before it is built."""
 
     def __init__(self, kind: str, cursor: Any) -> None:
@@ -25,19 +25,21 @@ class Adapted:
         self.cursor.execute(sql)
         return self.cursor
 
-    def model(self, sql: str, *, exists: bool = False, **settings: str) -> DbtModel:
-        def logged(sql: str) -> tuple[None, Any]:
+    def create_model(self, sql: str, *, exists: bool = False, **settings: str) -> DbtModel:
+        def log_and_run_query(sql: str) -> tuple[None, Any]:
             self.logged.append(sql)
             return None, self.run(sql)
 
-        def connection() -> SimpleNamespace:
+        def get_connection() -> SimpleNamespace:
             wrapped = SimpleNamespace(cursor=lambda: self.cursor)
             return SimpleNamespace(handle=self.cursor.connection if self.kind == "postgres" else wrapped)
 
         adapter = SimpleNamespace(
             type=lambda: self.kind,
             config=None,
-            connections=SimpleNamespace(add_select_query=logged, get_thread_connection=connection),
+            connections=SimpleNamespace(
+                add_select_query=log_and_run_query, get_thread_connection=get_connection
+            ),
             get_relation=lambda *_: SimpleNamespace(type="table") if exists else None,
             Relation=SimpleNamespace(create_from=lambda *_: "built"),
         )
@@ -46,7 +48,7 @@ class Adapted:
             language="sql",
             depends_on=None,
             compiled_code=sql,
-            config=Settings(settings),
+            config=FakeModelConfig(settings),
             contract=SimpleNamespace(enforced=False),
         )
         return DbtModel(
@@ -56,5 +58,5 @@ class Adapted:
         )
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'

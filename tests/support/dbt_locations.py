@@ -14,23 +14,23 @@ from dbt_common.tests import enable_test_caching
 
 from dbt_processes import DBT, DbtProcess, run_dbt
 
-OFFLINE = "http://127.0.0.1:9"
+UNREACHABLE_PROXY = "http://127.0.0.1:9"
 """For `HTTPS_PROXY`: nobody listens there. When Dagster asks dbt for its version, dbt looks online for newer ones."""
 
 
-def know_dbt_version() -> None:
+def stub_dbt_version() -> None:
     """Keep ungoverned steps from starting dbt to ask for its version, as governed steps do."""
     version = resource.version.parse(metadata.version("dbt-core"))
     DbtCliResource._cli_version = property(lambda _: version)
 
 
-def fork_dbt(monkeypatch: Any) -> None:
+def use_forked_dbt(monkeypatch: Any) -> None:
     """Let steps of this process run dbt offline, and without importing it each time."""
-    monkeypatch.setenv("HTTPS_PROXY", OFFLINE)
+    monkeypatch.setenv("HTTPS_PROXY", UNREACHABLE_PROXY)
     # dagster-dbt parses dbt's macros in this process, too. dbt then remembers each one by its text.
     enable_test_caching()
-    forks = SimpleNamespace(Popen=DbtProcess, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
-    monkeypatch.setattr(dbt_cli_invocation, "subprocess", forks)
+    fake_subprocess = SimpleNamespace(Popen=DbtProcess, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
+    monkeypatch.setattr(dbt_cli_invocation, "subprocess", fake_subprocess)
     # A governed step does not start dbt to ask for its version.
     monkeypatch.delattr(resource, "check_output")
 
@@ -38,12 +38,12 @@ def fork_dbt(monkeypatch: Any) -> None:
 def write_project(folder: Path, files: dict[str, str], target: str = "") -> Path:
     """Write a project with these files, parse it, and return the path of its manifest."""
     target = target or f"type: duckdb\n      path: {folder / 'study.duckdb'}\n      threads: 2"
-    given = {
+    all_files = {
         "dbt_project.yml": "name: study\nprofile: study\nversion: '1.0'\nflags: {send_anonymous_usage_stats: false}\n",
         "profiles.yml": f"study:\n  target: dev\n  outputs:\n    dev:\n      {target}\n",
         **files,
     }
-    for name, text in given.items():
+    for name, text in all_files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
@@ -51,7 +51,7 @@ def write_project(folder: Path, files: dict[str, str], target: str = "") -> Path
     return folder / "target/manifest.json"
 
 
-def definitions(manifest: Path, *command: str, selects: bool = True) -> dg.Definitions:
+def build_dbt_definitions(manifest: Path, *command: str, selects: bool = True) -> dg.Definitions:
     """A code location as people write it, with one step for the whole project."""
 
     @dbt_assets(manifest=manifest)

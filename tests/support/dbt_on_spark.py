@@ -11,11 +11,11 @@ from pathlib import Path
 from comity.steps.dbt.__main__ import main
 from comity.steps.engines.connections import connect_engine
 from comity.steps.engines.contents import measure_rows
-from warehouses.spark import session
+from warehouses.spark import run_spark_session
 
 if __name__ == "__main__":
     plan, *statements = sys.argv[1:]
-    with session(str(Path.cwd()), {"spark.master": "local[1]"}) as spark:
+    with run_spark_session(str(Path.cwd()), {"spark.master": "local[1]"}) as spark:
         for statement in statements:
             spark.sql(statement)
         with suppress(SystemExit):

@@ -12,7 +12,7 @@ from typing import Any
 from comity_process import DEVNULL, ComityProcess
 
 DBT = str(Path(sys.executable).with_name("dbt"))
-HELD = [sys.executable, "-P", "-m", "comity.steps.dbt"]
+GOVERNED_DBT_COMMAND = [sys.executable, "-P", "-m", "comity.steps.dbt"]
 """dbt under a plan, which comes next."""
 
 
@@ -22,14 +22,14 @@ class DbtProcess(ComityProcess):
     def __init__(self, args: Sequence[str], *, env: Mapping[str, str], cwd: str | Path, **_: Any) -> None:
         self.args = list(args)
         if Path(self.args[0]).name == "dbt":
-            words = ["dbt", *self.args[1:]]
+            arguments = ["dbt", *self.args[1:]]
         else:
-            assert self.args[: len(HELD)] == HELD, f"this is no dbt: {args}"
-            words = ["held", *self.args[len(HELD) :]]
+            assert self.args[: len(GOVERNED_DBT_COMMAND)] == GOVERNED_DBT_COMMAND, f"this is no dbt: {args}"
+            arguments = ["held", *self.args[len(GOVERNED_DBT_COMMAND) :]]
         reads, writes = os.pipe()
         program = Path(__file__).with_name("forking_dbt.py")
         super().__init__(
-            words, env, stdin=DEVNULL, stdout=writes, stderr=writes, folder=Path(cwd), program=program
+            arguments, env, stdin=DEVNULL, stdout=writes, stderr=writes, folder=Path(cwd), program=program
         )
         os.close(writes)
         self.stdout: Any = os.fdopen(reads, "rb")
@@ -38,5 +38,5 @@ class DbtProcess(ComityProcess):
 def run_dbt(args: Sequence[str], folder: Path, **variables: str) -> subprocess.CompletedProcess[bytes]:
     """Run a command of dbt to its end."""
     with DbtProcess(args, env=os.environ | variables, cwd=folder) as process:
-        said = process.stdout.read()
-        return subprocess.CompletedProcess(args, process.wait(), said)
+        output = process.stdout.read()
+        return subprocess.CompletedProcess(args, process.wait(), output)

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.client import PermittedOutput
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
-from dbt_processes import HELD, run_dbt
+from dbt_processes import GOVERNED_DBT_COMMAND, run_dbt
 
 PROJECT = """\
 name: shop
@@ -24,8 +24,8 @@ seeds: {shop: {quote_columns: false}}
 def write_project(folder: Path, target: Mapping[str, Any], files: Mapping[str, str]) -> Path:
     """Write a project with one target, such as `{"type": "duckdb", "path": ...}`."""
     profiles = {"shop": {"target": "test", "outputs": {"test": target}}}
-    named = {"dbt_project.yml": PROJECT, "profiles.yml": msgspec.json.encode(profiles).decode(), **files}
-    for name, text in named.items():
+    all_files = {"dbt_project.yml": PROJECT, "profiles.yml": msgspec.json.encode(profiles).decode(), **files}
+    for name, text in all_files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
@@ -45,26 +45,26 @@ class GovernedRun:
         plan, results = project / "plan.json", project / "results.jsonl"
         results.unlink(missing_ok=True)
         write_plan(plan, DbtPlan(dict(models), list(left_out), str(results)))
-        done = run_dbt(
-            [*HELD, str(plan), *arguments, "--log-format", "json", "--debug"],
+        completed = run_dbt(
+            [*GOVERNED_DBT_COMMAND, str(plan), *arguments, "--log-format", "json", "--debug"],
             project,
             DBT_PROFILES_DIR=str(project),
             DBT_SEND_ANONYMOUS_USAGE_STATS="false",
         )
-        self.status = done.returncode
-        self.output = done.stdout.decode()
+        self.status = completed.returncode
+        self.output = completed.stdout.decode()
         self.built: dict[str, ModelResult] = ModelResultsFile(results).read_latest()
-        self.results = self._results()
+        self.results = self._parse_node_results()
 
-    def _results(self) -> dict[str, tuple[str, str]]:
+    def _parse_node_results(self) -> dict[str, tuple[str, str]]:
         """The status and the message of each node, by its name."""
-        found: dict[str, tuple[str, str]] = {}
+        node_results: dict[str, tuple[str, str]] = {}
         for line in self.output.splitlines():
             event = msgspec.json.decode(line) if line.startswith("{") else {"info": {"name": ""}}
             if event["info"]["name"] == "NodeFinished":
                 data = event["data"]
-                found[data["node_info"]["unique_id"]] = (
+                node_results[data["node_info"]["unique_id"]] = (
                     data["run_result"]["status"],
                     data["run_result"].get("message", ""),
                 )
-        return found
+        return node_results

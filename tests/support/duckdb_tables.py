@@ -15,7 +15,7 @@ import pyarrow as pa
 from comity.dagster_bridge import GovernedDuckDBIOManager, WrittenTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.interfaces import AssetPartition
-from dagster_runs import failure, materialize
+from dagster_runs import get_step_failure, materialize
 from fake_node import FakeNode
 
 RELEASED = AssetPartition(("released",))
@@ -40,40 +40,42 @@ EVERY_TYPE = pa.table(
 """A column of each type that a version in a database has."""
 
 
-class Own:
+class StudyDatabase:
     """The organization's database, and one where its work writes by itself."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "own" / "study.duckdb"
         self.scratch = folder / "scratch.duckdb"
 
-    def resources(self, **options: Any) -> dict[str, Any]:
+    def build_resources(self, **options: Any) -> dict[str, Any]:
         return {"io_manager": GovernedDuckDBIOManager(database=str(self.path), **options)}
 
-    def storage(self, versions: int = 2, **options: Any) -> DuckDBStorage:
+    def create_storage(self, versions: int = 2, **options: Any) -> DuckDBStorage:
         return DuckDBStorage(self.path, versions, **options)
 
-    def ask(self, sql: str) -> list[tuple[Any, ...]]:
+    def query(self, sql: str) -> list[tuple[Any, ...]]:
         """What a user of DuckDB alone sees."""
         with duckdb.connect(str(self.path), read_only=True) as connection:
             return connection.execute(sql).fetchall()
 
-    def do(self, sql: str) -> None:
+    def execute(self, sql: str) -> None:
         """What somebody does who has the file."""
         with duckdb.connect(str(self.path)) as connection:
             connection.execute(sql)
 
-    def tables(self) -> int:
+    def count_version_tables(self) -> int:
         return int(
-            self.ask("SELECT count(*) FROM duckdb_tables() WHERE schema_name = 'comity_versions'")[0][0]
+            self.query("SELECT count(*) FROM duckdb_tables() WHERE schema_name = 'comity_versions'")[0][0]
         )
 
 
-def frame(**columns: list[Any]) -> pd.DataFrame:
+def build_frame(**columns: list[Any]) -> pd.DataFrame:
     return pd.DataFrame({"time": [1, 2, 3], "sex": [1, 1, 2], **columns})
 
 
-def returning(table: object, partitions: dg.PartitionsDefinition[str] | None = None) -> dg.AssetsDefinition:
+def define_returning_asset(
+    table: object, partitions: dg.PartitionsDefinition[str] | None = None
+) -> dg.AssetsDefinition:
     @dg.asset(name="released", partitions_def=partitions)
     def made() -> Any:
         return table
@@ -81,7 +83,9 @@ def returning(table: object, partitions: dg.PartitionsDefinition[str] | None = N
     return made
 
 
-def writing(own: Own, table: pd.DataFrame, name: str = "t") -> dg.AssetsDefinition:
+def define_self_writing_asset(
+    own: StudyDatabase, table: pd.DataFrame, name: str = "t"
+) -> dg.AssetsDefinition:
     """An asset whose function writes its table by itself, by SQL."""
 
     @dg.asset(name="released")
@@ -94,16 +98,18 @@ def writing(own: Own, table: pd.DataFrame, name: str = "t") -> dg.AssetsDefiniti
     return made
 
 
-def consumed(node: FakeNode, own: Own, annotation: Any = pd.DataFrame, **options: Any) -> Any:
+def read_released_asset(
+    node: FakeNode, own: StudyDatabase, annotation: Any = pd.DataFrame, **options: Any
+) -> Any:
     """What whoever comes next reads of `released`, verified."""
-    seen: list[Any] = []
+    received: list[Any] = []
 
     @dg.asset(name="released")
     def made() -> pd.DataFrame:
         raise AssertionError
 
     def consumer(released: Any) -> None:
-        seen.append(released)
+        received.append(released)
 
     consumer.__annotations__["released"] = annotation
     result = materialize(
@@ -111,13 +117,13 @@ def consumed(node: FakeNode, own: Own, annotation: Any = pd.DataFrame, **options
         made,
         dg.asset(consumer),
         select=["consumer"],
-        resources=own.resources(**options),
+        resources=own.build_resources(**options),
         unbound_writes="allow",
     )
     if not result.success:
-        text, metadata = failure(result, "consumer")
+        text, metadata = get_step_failure(result, "consumer")
         raise ReadFailedError(text, [cause["code"] for cause in metadata.get("comity/causes", [])])
-    return seen[0]
+    return received[0]
 
 
 class ReadFailedError(Exception):
@@ -126,13 +132,15 @@ class ReadFailedError(Exception):
         self.codes = codes
 
 
-def made_often(node: FakeNode, own: Own, *values: int, **options: Any) -> list[str]:
+def materialize_versions(node: FakeNode, own: StudyDatabase, *values: int, **options: Any) -> list[str]:
     """Versions of these values. Answers with their digests."""
     for value in values:
-        assert materialize(node, returning(frame(n=[value] * 3)), resources=own.resources(**options)).success
-    return [said.digest for said in node.actuations[-len(values) :]]
+        assert materialize(
+            node, define_returning_asset(build_frame(n=[value] * 3)), resources=own.build_resources(**options)
+        ).success
+    return [request.digest for request in node.materializations[-len(values) :]]
 
 
-def shown(own: Own) -> int:
-    ((value,),) = own.ask("SELECT DISTINCT n FROM released")
+def read_current_value(own: StudyDatabase) -> int:
+    ((value,),) = own.query("SELECT DISTINCT n FROM released")
     return int(value)

@@ -9,11 +9,11 @@ import pytest
 
 from comity.steps.engines.connections import open_table
 from comity.steps.engines.publishing import PublishResult, publish_query
-from warehouses import Warehouse, in_engines
+from warehouses import Warehouse, parametrize_engines
 
 
 @dataclass(frozen=True)
-class Spelling:
+class EngineDialect:
     """The SQL in which the tests differ by engine.
 
     Attributes:
@@ -35,31 +35,37 @@ class Spelling:
     hard_name: str = 'Q3."final" it\'s'
 
 
-_OF_DUCKDB = "select table_name from duckdb_tables() where temporary"
-_ICU = "create collation {s}.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
-_OF_POSTGRESQL = "select relname from pg_class where relnamespace = pg_my_temp_schema()"
+_DUCKDB_TEMP_TABLES_SQL = "select table_name from duckdb_tables() where temporary"
+_ICU_COLLATION_SQL = (
+    "create collation {s}.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
+)
+_POSTGRESQL_TEMP_TABLES_SQL = "select relname from pg_class where relnamespace = pg_my_temp_schema()"
 
 ENGINES = {
-    "duckdb": Spelling(
-        "{0} collate nocase", _OF_DUCKDB, 40, ("{'a': 1}", "json('{}')", "[json('{}')]", "[map {'a': 1}]")
+    "duckdb": EngineDialect(
+        "{0} collate nocase",
+        _DUCKDB_TEMP_TABLES_SQL,
+        40,
+        ("{'a': 1}", "json('{}')", "[json('{}')]", "[map {'a': 1}]"),
     ),
-    "postgresql": Spelling(
+    "postgresql": EngineDialect(
         "{0} collate {s}.any_case",
-        _OF_POSTGRESQL,
+        _POSTGRESQL_TEMP_TABLES_SQL,
         40,
         ("'{}'::json", "array['{}'::jsonb]", "'<a/>'::xml"),
         # conda-forge builds PostgreSQL 14 without ICU.
-        f'do $$begin {_ICU}; exception when feature_not_supported then create collation {{s}}.any_case from "C"; end$$',
+        f"do $$begin {_ICU_COLLATION_SQL}; exception when feature_not_supported then create collation"
+        f' {{s}}.any_case from "C"; end$$',
     ),
-    "snowflake": Spelling(
+    "snowflake": EngineDialect(
         "collate({0}, 'nocase')",
-        _OF_DUCKDB,
+        _DUCKDB_TEMP_TABLES_SQL,
         6,
         ("parse_json('{}')",),
         chance="ascii(uuid_string()) * ascii(right(uuid_string(), 1)) / 9000",
         hard_name="Q3.final; x",
     ),
-    "spark": Spelling(
+    "spark": EngineDialect(
         "{0} collate utf8_lcase",
         "show views like 'comity*'",
         1,
@@ -67,14 +73,16 @@ ENGINES = {
         hard_name="Q3_final",
     ),
 }
-EVERY_ENGINE = list(in_engines(*ENGINES))
+EVERY_ENGINE = list(parametrize_engines(*ENGINES))
 _THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
-FAST_ENGINES = list(in_engines(*(name for name, each in ENGINES.items() if _THOROUGH or each.examples > 1)))
+FAST_ENGINES = list(
+    parametrize_engines(*(name for name, each in ENGINES.items() if _THOROUGH or each.examples > 1))
+)
 """A thorough run has every engine here."""
 in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
 
 
-def published(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:
+def publish_test_query(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:
     """Publish a query, without a node. `table` is a `comity.Table`, or a name in the schema."""
     with open_table(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
         return publish_query(target, warehouse.query(sql), permit, parts or {"": {}})

@@ -12,9 +12,9 @@ from typing import Any
 from comity.steps.storage.disk.asset_folder import STAGING_FOLDER, get_sidecar_path
 from comity_process import DEVNULL, PIPE, ComityProcess
 from fake_node import MEMBER, FakeNode
-from houses import environment
+from in_process_nodes import build_clean_environment
 
-END_S = 60.0
+EXIT_TIMEOUT_S = 60.0
 INTENT = """
 step = "release"
 purpose = "survival_study"
@@ -29,7 +29,7 @@ asset = "released"
 file = "own/released.csv"
 format = "csv"
 """
-WORK = """
+WORK_SCRIPT = """
 import os, pathlib
 rows = pathlib.Path(os.environ["COMITY_INPUT_PATIENTS"]).read_text()
 pathlib.Path(os.environ["COMITY_OUTPUT_RELEASED"]).write_text(rows)
@@ -38,7 +38,7 @@ PATIENTS = "time,sex\n1,1\n2,1\n3,2\n"
 
 
 @dataclass
-class Done:
+class ExecResult:
     """How a run ended, and what it said."""
 
     status: int
@@ -50,7 +50,7 @@ class Done:
         return json.loads(self.output)
 
 
-class Bench:
+class ExecWorkspace:
     """A folder with an intent file and a program, and the home of a node."""
 
     def __init__(self, folder: Path, home: Path) -> None:
@@ -61,7 +61,7 @@ class Bench:
         self.intent = folder / "release.toml"
         self.intent.write_text(INTENT)
         self.work = folder / "work.py"
-        self.work.write_text(WORK)
+        self.work.write_text(WORK_SCRIPT)
         self.released = self.own / "released.csv"
         self.patients = self.own / "patients.csv"
         self.patients.write_text(PATIENTS)
@@ -75,28 +75,28 @@ class Bench:
         stderr: int = PIPE,
     ) -> ComityProcess:
         run = command or (sys.executable, self.work)
-        given = ["exec", "--home", self.home, "--intent", self.intent, *options, "--", *run]
-        words = [str(each) for each in given]
-        return ComityProcess(words, environment(), stdin=stdin, stdout=stdout, stderr=stderr)
+        arguments = ["exec", "--home", self.home, "--intent", self.intent, *options, "--", *run]
+        argv = [str(each) for each in arguments]
+        return ComityProcess(argv, build_clean_environment(), stdin=stdin, stdout=stdout, stderr=stderr)
 
-    def run(self, *options: object, command: tuple[object, ...] = ()) -> Done:
-        return ended(self.start(*options, command=command))
+    def run(self, *options: object, command: tuple[object, ...] = ()) -> ExecResult:
+        return wait_for_result(self.start(*options, command=command))
 
-    def left_over(self) -> list[Path]:
+    def list_staged_files(self) -> list[Path]:
         """What lies in staging."""
         folder = self.own / STAGING_FOLDER
         return sorted(folder.iterdir()) if folder.is_dir() else []
 
 
-def vouch(node: FakeNode, file: Path, asset: str) -> None:
+def register_file_version(node: FakeNode, file: Path, asset: str) -> None:
     """Have a file be what the node has recorded."""
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
-    actuation = "ac" * 32
-    node.ledger[f"{MEMBER}/{asset}", ""] = (digest, actuation)
-    said = {"asset": f"{MEMBER}/{asset}", "digest": digest, "actuation": actuation}
-    get_sidecar_path(file).write_text(json.dumps(said))
+    record_id = "ac" * 32
+    node.ledger[f"{MEMBER}/{asset}", ""] = (digest, record_id)
+    sidecar = {"asset": f"{MEMBER}/{asset}", "digest": digest, "actuation": record_id}
+    get_sidecar_path(file).write_text(json.dumps(sidecar))
 
 
-def ended(process: ComityProcess) -> Done:
-    output, errors = process.communicate(timeout=END_S)
-    return Done(process.wait(), output, errors)
+def wait_for_result(process: ComityProcess) -> ExecResult:
+    output, errors = process.communicate(timeout=EXIT_TIMEOUT_S)
+    return ExecResult(process.wait(), output, errors)

@@ -60,10 +60,10 @@ MEMBER = "clinic-north.example"
 TOKEN = "bridge-token-of-the-fake"
 
 F = TypeVar("F")
-Decide = Callable[[StepRequest], StepResponse]
+DecisionFunction = Callable[[StepRequest], StepResponse]
 
 
-class Refusal(Exception):  # noqa: N818  # an answer of the API, not an error of the fake
+class ScriptedApiError(Exception):  # noqa: N818  # an answer of the API, not an error of the fake
     """Answer with a status and a problem."""
 
     def __init__(self, status: int, code: str, message: str = "scripted", hint: str = "") -> None:
@@ -72,14 +72,14 @@ class Refusal(Exception):  # noqa: N818  # an answer of the API, not an error of
         self.problem = ErrorResponse(code=code, message=message, hint=hint)
 
 
-def ungoverned(form: StepRequest) -> StepResponse:
+def decide_ungoverned(form: StepRequest) -> StepResponse:
     return StepResponse(intent="", outcome="ungoverned")
 
 
-def execute(form: StepRequest) -> StepResponse:
+def decide_execute(form: StepRequest) -> StepResponse:
     """Everything that the step asked for."""
     return StepResponse(
-        intent=intent_of(form),
+        intent=compute_fake_intent_id(form),
         outcome="execute",
         records_unbound=True,
         outputs=[
@@ -97,23 +97,23 @@ def execute(form: StepRequest) -> StepResponse:
     )
 
 
-def restricted(columns: list[str], *obligations: CodedReason) -> Decide:
+def make_restrict_decider(columns: list[str], *obligations: CodedReason) -> DecisionFunction:
     """Only these columns, under these obligations."""
 
     def decide(form: StepRequest) -> StepResponse:
-        answer = execute(form)
+        response = decide_execute(form)
         outputs = [
             replace(each, mode="restrict", columns=columns, all_columns=False, obligations=list(obligations))
-            for each in answer.outputs
+            for each in response.outputs
         ]
-        return replace(answer, outcome="restrict", outputs=outputs)
+        return replace(response, outcome="restrict", outputs=outputs)
 
     return decide
 
 
-def refused(form: StepRequest) -> StepResponse:
+def decide_refuse(form: StepRequest) -> StepResponse:
     return StepResponse(
-        intent=intent_of(form),
+        intent=compute_fake_intent_id(form),
         outcome="refuse",
         causes=[
             CodedReason("purpose_not_allowed", {"purpose": "marketing"}, "p1", "the purpose is not allowed")
@@ -122,16 +122,16 @@ def refused(form: StepRequest) -> StepResponse:
     )
 
 
-def deferred(form: StepRequest) -> StepResponse:
+def decide_defer(form: StepRequest) -> StepResponse:
     return StepResponse(
-        intent=intent_of(form),
+        intent=compute_fake_intent_id(form),
         outcome="defer",
         needs=[CodedReason("approval", {"class": "health/dpo"}, "p2", "an approval by health/dpo")],
         votes={"clinic-south.example": "defer"},
     )
 
 
-def intent_of(form: StepRequest) -> str:
+def compute_fake_intent_id(form: StepRequest) -> str:
     """The fake's intent ids are the step's name in hex, so that a failing test can be read."""
     return form.step.encode().hex().ljust(64, "0")[:64]
 
@@ -144,8 +144,8 @@ class FakeNode:
     """
 
     home: Path
-    decisions: dict[str, Decide | list[Decide]] = field(default_factory=dict)
-    otherwise: Decide = ungoverned
+    decisions: dict[str, DecisionFunction | list[DecisionFunction]] = field(default_factory=dict)
+    otherwise: DecisionFunction = decide_ungoverned
     starts: list[Callable[[StartRequest], StartResponse]] = field(default_factory=list)
     published: list[PartnerAsset] = field(default_factory=list)
     calls: list[tuple[str, Any]] = field(default_factory=list)
@@ -173,50 +173,50 @@ class FakeNode:
     def socket(self) -> Path:
         return self.home / "node.sock"
 
-    def said(self, path: str, form: type[F]) -> list[F]:
+    def list_requests(self, path: str, form: type[F]) -> list[F]:
         """The forms that were sent to a path."""
         return [each for where, each in self.calls if where == path and isinstance(each, form)]
 
     @property
     def steps(self) -> list[StepRequest]:
-        return self.said("/v1/steps", StepRequest)
+        return self.list_requests("/v1/steps", StepRequest)
 
     @property
     def launches(self) -> list[LaunchRequest]:
-        return self.said("/v1/launches", LaunchRequest)
+        return self.list_requests("/v1/launches", LaunchRequest)
 
     @property
-    def ended(self) -> list[str]:
+    def ended_runs(self) -> list[str]:
         """The runs of which it was told that they will not go on."""
-        return [form.run for form in self.said("/v1/launches/ended", AbandonRunRequest)]
+        return [form.run for form in self.list_requests("/v1/launches/ended", AbandonRunRequest)]
 
     @property
-    def actuations(self) -> list[MaterializationRequest]:
-        return self.said("/v1/actuations", MaterializationRequest)
+    def materializations(self) -> list[MaterializationRequest]:
+        return self.list_requests("/v1/actuations", MaterializationRequest)
 
     @property
     def discards(self) -> list[DiscardRequest]:
-        return self.said("/v1/discards", DiscardRequest)
+        return self.list_requests("/v1/discards", DiscardRequest)
 
     @property
     def checks(self) -> list[CheckRequest]:
-        return self.said("/v1/checks", CheckRequest)
+        return self.list_requests("/v1/checks", CheckRequest)
 
     @property
     def reads(self) -> list[ReadRequest]:
-        return self.said("/v1/reads", ReadRequest)
+        return self.list_requests("/v1/reads", ReadRequest)
 
-    def governs(self, *patterns: str) -> None:
+    def set_governed_patterns(self, *patterns: str) -> None:
         """Write down what signed policy governs, as a node does when it starts."""
         path = self.home / "governed.json"
         path.write_text(json.dumps({"member": MEMBER, "patterns": list(patterns)}), encoding="utf-8")
 
-    def observes(self, *patterns: str) -> None:
+    def set_audit_mode_patterns(self, *patterns: str) -> None:
         """Put assets under observation, as `comity audit-mode` does."""
         (self.home / "observed.json").write_text(json.dumps(patterns), encoding="utf-8")
 
     @contextmanager
-    def running(self) -> Generator[FakeNode]:
+    def serve(self) -> Generator[FakeNode]:
         """Answer on the socket."""
         server = _Server(str(self.socket), _Handler)
         server.node = self
@@ -232,12 +232,12 @@ class FakeNode:
             server.server_close()
             self.socket.unlink()
 
-    def answer(self, method: str, path: str, body: bytes) -> object:
+    def handle_request(self, method: str, path: str, body: bytes) -> object:
         path, _, query = path.partition("?")
         if method == "GET" and path.endswith("/columns"):
             return ComparedColumns()
         if method == "GET" and path.endswith("/files"):
-            raise Refusal(404, "not_found", "no partner shares a file")
+            raise ScriptedApiError(404, "not_found", "no partner shares a file")
         if method == "GET" and path.startswith("/v1/steps/"):
             self.calls.append((f"/v1/steps/:{query}", None))
             return self._decide(self._forms[path.removeprefix("/v1/steps/")])
@@ -250,8 +250,8 @@ class FakeNode:
             "/v1/steps": (StepRequest, self._step),
             "/v1/explanations": (StepRequest, self._explain),
             "/v1/launches": (LaunchRequest, self._launch),
-            "/v1/launches/standings": (RunStatusRequest, self._standings),
-            "/v1/launches/ended": (AbandonRunRequest, self._ended),
+            "/v1/launches/standings": (RunStatusRequest, self._list_run_statuses),
+            "/v1/launches/ended": (AbandonRunRequest, self._handle_ended_run),
             "/v1/starts": (StartRequest, self._start),
             "/v1/actuations": (MaterializationRequest, self._actuate),
             "/v1/discards": (DiscardRequest, self._discard),
@@ -262,11 +262,11 @@ class FakeNode:
             "/v1/reads": (ReadRequest, self._read),
         }
         if path not in routes or method != "POST":
-            raise Refusal(404, "not_found")
-        kind, act = routes[path]
+            raise ScriptedApiError(404, "not_found")
+        kind, handler = routes[path]
         form: Any = msgspec.json.decode(body, type=kind)
         self.calls.append((path, form))
-        return act(form)
+        return handler(form)
 
     def _decide(self, form: StepRequest) -> StepResponse:
         script = self.decisions.get(form.step, self.otherwise)
@@ -275,9 +275,9 @@ class FakeNode:
         return script(form)
 
     def _step(self, form: StepRequest) -> StepResponse:
-        answer = self._decide(form)
-        self._forms[answer.intent] = form
-        return answer
+        response = self._decide(form)
+        self._forms[response.intent] = form
+        return response
 
     def _launch(self, form: LaunchRequest) -> LaunchResponse:
         now = [build_step_request(form, unit) for unit in form.steps]
@@ -286,23 +286,23 @@ class FakeNode:
         held_already = self.held_already if form.recurring and form.run != self.held_already else ""
         return LaunchResponse([self._step(each) for each in now], later, held_already)
 
-    def _ended(self, form: AbandonRunRequest) -> AbandonRunResponse:
+    def _handle_ended_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
         if form.run in self.remembered:
             self.remembered.remove(form.run)
         return AbandonRunResponse([])
 
-    def _standings(self, form: RunStatusRequest) -> list[HeldRunStatus]:
-        found: list[HeldRunStatus] = []
+    def _list_run_statuses(self, form: RunStatusRequest) -> list[HeldRunStatus]:
+        statuses: list[HeldRunStatus] = []
         for run in form.runs:
             steps = {name: self._decide(each) for name, each in self.runs.get(run, {}).items()}
-            waits = any(said.outcome in ("defer", "held") for said in steps.values())
-            word: Any = "waits" if waits else "decided" if steps else "unknown"
-            found.append(HeldRunStatus(run, self.stands.get(run, word), steps))
-        return found
+            waits = any(step_response.outcome in ("defer", "held") for step_response in steps.values())
+            status: Any = "waits" if waits else "decided" if steps else "unknown"
+            statuses.append(HeldRunStatus(run, self.stands.get(run, status), steps))
+        return statuses
 
     def _explain(self, form: StepRequest) -> ExplainResponse:
-        answer = self._decide(form)
-        return ExplainResponse(outcome=answer.outcome, causes=answer.causes, needs=answer.needs)
+        response = self._decide(form)
+        return ExplainResponse(outcome=response.outcome, causes=response.causes, needs=response.needs)
 
     def _start(self, form: StartRequest) -> StartResponse:
         if self.starts:
@@ -313,10 +313,10 @@ class FakeNode:
         return GovernanceSummary(1, "production", [MEMBER], "care", 0, data_classes=["health"])
 
     def _actuate(self, form: MaterializationRequest) -> MaterializationResponse:
-        actuation = f"{len(self.ledger):064x}"
-        self.ledger[form.asset, form.partition] = (form.digest, actuation)
-        sidecar = json.dumps({"asset": form.asset, "digest": form.digest, "actuation": actuation})
-        return MaterializationResponse(actuation, base64.b64encode(sidecar.encode()).decode())
+        record_id = f"{len(self.ledger):064x}"
+        self.ledger[form.asset, form.partition] = (form.digest, record_id)
+        sidecar = json.dumps({"asset": form.asset, "digest": form.digest, "actuation": record_id})
+        return MaterializationResponse(record_id, base64.b64encode(sidecar.encode()).decode())
 
     def _discard(self, form: DiscardRequest) -> DiscardResponse:
         return DiscardResponse("5a" * 32, "fa" * 32)
@@ -334,24 +334,24 @@ class FakeNode:
             if form.asset.count("/") and "." in form.asset.split("/")[0]
             else f"{MEMBER}/{form.asset}"
         )
-        digest, actuation = self.ledger.get((asset, form.partition), ("", ""))
+        digest, record_id = self.ledger.get((asset, form.partition), ("", ""))
         if not form.sidecar and asset != form.asset and digest == form.digest:
             # An own asset is known without a sidecar; the answer brings one to lay beside it.
-            sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": actuation})
+            sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": record_id})
             encoded = base64.b64encode(sidecar.encode()).decode()
-            return ReadResponse(admitted=True, actuation=actuation, sidecar=encoded)
+            return ReadResponse(admitted=True, actuation=record_id, sidecar=encoded)
         if not form.sidecar:
             cause = CodedReason("lineage_missing", message="nothing vouches for it")
             if digest and asset != form.asset:
                 cause = CodedReason("content_changed", {"asset": asset}, message="the bytes were changed")
             return ReadResponse(admitted=False, causes=[cause])
-        said = json.loads(base64.b64decode(form.sidecar))
-        if digest != form.digest or said["digest"] != form.digest:
+        sidecar_fields = json.loads(base64.b64decode(form.sidecar))
+        if digest != form.digest or sidecar_fields["digest"] != form.digest:
             cause = CodedReason(
                 "digest_differs", {"asset": asset}, message="the bytes are not those that were made"
             )
             return ReadResponse(admitted=False, causes=[cause])
-        return ReadResponse(admitted=True, actuation=actuation)
+        return ReadResponse(admitted=True, actuation=record_id)
 
 
 class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
@@ -383,9 +383,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if data is None:
             try:
                 if self.headers.get("Authorization") != f"Bearer {TOKEN}":
-                    raise Refusal(401, "token_wrong", "the token is unknown")
-                data = msgspec.json.encode(node.answer(method, self.path, body))
-            except Refusal as refusal:
+                    raise ScriptedApiError(401, "token_wrong", "the token is unknown")
+                data = msgspec.json.encode(node.handle_request(method, self.path, body))
+            except ScriptedApiError as refusal:
                 status, data = refusal.status, msgspec.json.encode(refusal.problem)
             except msgspec.DecodeError as exc:
                 problem = ErrorResponse(code="form_invalid", message=str(exc))
@@ -398,7 +398,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 
 @contextmanager
-def fake_home() -> Generator[Path]:
+def create_fake_node_directory() -> Generator[Path]:
     """A node's home with tokens, at a path that is short enough for a socket."""
     with tempfile.TemporaryDirectory(prefix="node-") as folder:
         home = Path(folder)

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import pyarrow.parquet as pq
 
 
-def text_of(file: Path) -> str:
+def extract_searchable_text(file: Path) -> str:
     """The path, the bytes, and the compressed parts of Parquet and Avro."""
     data = file.read_bytes()
     parts = [unquote(str(file)), data]
@@ -27,7 +27,10 @@ def text_of(file: Path) -> str:
     return str(parts)
 
 
-def holding(folder: Path, marker: str) -> list[str]:
+def find_paths_containing(folder: Path, marker: str) -> list[str]:
     """The files and folders below a folder that have a marker."""
-    texts = {path: text_of(path) if path.is_file() else unquote(path.name) for path in folder.rglob("*")}
+    texts = {
+        path: extract_searchable_text(path) if path.is_file() else unquote(path.name)
+        for path in folder.rglob("*")
+    }
     return sorted(str(path.relative_to(folder)) for path, text in texts.items() if marker in text)

@@ -17,9 +17,9 @@ from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.protocol.errors import TransportError
 
 KINDS = ("connections", "garbage", "handshakes", "requests")
-AT_ONCE = 64
-ONE = ("127.1.0.1",)
-MANY = tuple(f"127.2.0.{number}" for number in range(1, 251))
+CONCURRENCY = 64
+SINGLE_SOURCE = ("127.1.0.1",)
+MANY_SOURCES = tuple(f"127.2.0.{number}" for number in range(1, 251))
 _GARBAGE = b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 4_000
 """Proposals of an unknown protocol. The node answers each, so they cost it more than random bytes."""
 
@@ -58,7 +58,7 @@ class Flood:
         """Flood until cancelled."""
         sources, upgrader = itertools.cycle(self.sources), build_upgrader(create_new_key_pair(), "noise")
 
-        async def strange() -> None:
+        async def connect_as_stranger() -> None:
             async with await connect_from(next(sources), self.port) as stream:
                 self.tried += 1
                 if self.kind == "handshakes":
@@ -72,7 +72,7 @@ class Flood:
                     async for _ in stream:
                         pass
 
-        async def invited() -> None:
+        async def send_requests_as_invitee() -> None:
             addresses = [f"/ip4/127.0.0.1/tcp/{self.port}"]
             self.tried += 1
             async with connect_to_inviter(
@@ -82,11 +82,11 @@ class Flood:
                     await ask(bytes(60_000), timeout_s=10)
                     self.tried, self.served = self.tried + 1, self.served + 1
 
-        async def again() -> None:
+        async def repeat_forever() -> None:
             while True:
                 with suppress(TransportError), translate_libp2p_errors("a flood"):
-                    await (invited if self.kind == "requests" else strange)()
+                    await (send_requests_as_invitee if self.kind == "requests" else connect_as_stranger)()
 
         async with trio.open_nursery() as nursery:
-            for _ in range(AT_ONCE):
-                nursery.start_soon(again)
+            for _ in range(CONCURRENCY):
+                nursery.start_soon(repeat_forever)

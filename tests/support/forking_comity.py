@@ -29,7 +29,7 @@ from typing import Any, Final
 
 _STREAMS: Final = 3
 _COMITY: Final = [sys.executable, "-P", "-m", "comity.node.cli"]
-_NEEDED: Final = (
+_PRELOADED_MODULES: Final = (
     "comity.steps.exec.governed_process",
     "comity.steps.tables.arrow",
     "comity.gossip.libp2p_gossip",
@@ -45,7 +45,7 @@ _NEEDED: Final = (
 )
 
 
-def _serve(asked: socket.socket) -> list[str]:
+def _serve_fork_requests(asked: socket.socket) -> list[str]:
     """Fork for each command. Returns in the process of a command, with its words."""
     running: dict[int, int] = {}
     woken, wakes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -53,46 +53,46 @@ def _serve(asked: socket.socket) -> list[str]:
     signal.signal(signal.SIGCHLD, lambda *_: None)
     # Who interrupts the tests ends this program by closing its socket.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    heard = (asked.fileno(), woken)
+    watched_fds = (asked.fileno(), woken)
     while True:
-        select.select(heard, [], [])
+        select.select(watched_fds, [], [])
         with contextlib.suppress(BlockingIOError):
             os.read(woken, 4096)
-        _tell_ended(running)
+        _report_exited_children(running)
         if not select.select([asked], [], [], 0)[0]:
             continue
         size, handles, _, _ = socket.recv_fds(asked, 4, _STREAMS + 1)
         if not size:
             sys.exit()
-        said, left = b"", int.from_bytes(size, "big")
-        while left > len(said):
-            said += asked.recv(left - len(said))
-        *streams, end = handles
+        payload, request_size = b"", int.from_bytes(size, "big")
+        while request_size > len(payload):
+            payload += asked.recv(request_size - len(payload))
+        *streams, status_fd = handles
         child = os.fork()
         if not child:
             signal.set_wakeup_fd(-1)
-            _forget_signals()
-            for handle in (asked.detach(), woken, wakes, end, *running.values()):
+            _reset_signal_handlers()
+            for handle in (asked.detach(), woken, wakes, status_fd, *running.values()):
                 os.close(handle)
-            given = json.loads(said)
-            _become(given, streams)
-            return list(given["words"])
-        os.write(end, b"%d\n" % child)
-        running[child] = end
+            request = json.loads(payload)
+            _configure_child_process(request, streams)
+            return list(request["words"])
+        os.write(status_fd, b"%d\n" % child)
+        running[child] = status_fd
         for handle in streams:
             os.close(handle)
 
 
-def _tell_ended(running: dict[int, int]) -> None:
+def _report_exited_children(running: dict[int, int]) -> None:
     with contextlib.suppress(ChildProcessError):
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            end = running.pop(ended[0])
+        while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+            status_fd = running.pop(exited[0])
             with contextlib.suppress(BrokenPipeError):
-                os.write(end, b"%d\n" % os.waitstatus_to_exitcode(ended[1]))
-            os.close(end)
+                os.write(status_fd, b"%d\n" % os.waitstatus_to_exitcode(exited[1]))
+            os.close(status_fd)
 
 
-def _become(request: Any, streams: Sequence[int]) -> None:
+def _configure_child_process(request: Any, streams: Sequence[int]) -> None:
     """Take the place that a process of its own would have."""
     for number, handle in enumerate(streams):
         os.dup2(handle, number)
@@ -109,17 +109,17 @@ def _become(request: Any, streams: Sequence[int]) -> None:
         os.setgroups([])
         os.setgid(request["user"])
         os.setuid(request["user"])
-    _be_told(request["environment"])
+    _replace_environment(request["environment"])
 
 
-def _be_told(environment: Mapping[str, str]) -> None:
+def _replace_environment(environment: Mapping[str, str]) -> None:
     os.environ.clear()
     os.environ.update(environment)
     # It remembers what TMPDIR was.
     tempfile.tempdir = None
 
 
-def _forget_signals() -> None:
+def _reset_signal_handlers() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Whoever runs the tests may ignore them, as workers do.
@@ -127,33 +127,33 @@ def _forget_signals() -> None:
         signal.signal(number, signal.SIG_DFL)
 
 
-class _Popen(subprocess.Popen[Any]):
+class _ForkingPopen(subprocess.Popen[Any]):
     """Starts processes as ever, except that a `comity` goes on in the fork, where others begin a new program."""
 
     def __init__(self, args: Any, **options: Any) -> None:
         if isinstance(args, list) and args[: len(_COMITY)] == _COMITY:
             sys.stdout.flush()
-            told = dict(options.get("env") or os.environ)
-            options["preexec_fn"] = functools.partial(_go_on, args[len(_COMITY) :], told)
+            child_env = dict(options.get("env") or os.environ)
+            options["preexec_fn"] = functools.partial(_run_command_and_exit, args[len(_COMITY) :], child_env)
         super().__init__(args, **options)
 
 
-def _go_on(words: Sequence[str], environment: Mapping[str, str]) -> None:
+def _run_command_and_exit(words: Sequence[str], environment: Mapping[str, str]) -> None:
     """Be a `comity` that was started, and end. As in a new program, nothing is open but the standard streams."""
     status = 1
     try:
         os.closerange(_STREAMS, os.sysconf("SC_OPEN_MAX"))
-        _forget_signals()
+        _reset_signal_handlers()
         # A new Python ignores these, and `subprocess` has just undone that. A write to a closed connection would kill.
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_IGN)
-        _be_told(environment)
-        status = _run(words)
+        _replace_environment(environment)
+        status = _run_command(words)
     finally:
         os._exit(status)
 
 
-def _know_engines() -> None:
+def _precompute_engine_ids() -> None:
     """Compute the ids of the engines, which every node needs. The thread has ended before anything is forked."""
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_deep_stack
@@ -179,7 +179,7 @@ def _prepare_for_tests() -> None:
 
 
 @functools.cache
-def _commands() -> Any:
+def _get_root_command() -> Any:
     """All commands. Reading their options takes longer than most of them."""
     from typer.main import get_command
 
@@ -188,11 +188,11 @@ def _commands() -> Any:
     return get_command(app)
 
 
-def _run(words: Sequence[str]) -> int:
+def _run_command(words: Sequence[str]) -> int:
     """Run a command, and answer with its exit status."""
     sys.argv = ["comity", *words]
     try:
-        _commands()()
+        _get_root_command()()
     except SystemExit as exc:
         return exc.code if isinstance(exc.code, int) else 0
     finally:
@@ -204,20 +204,20 @@ def _run(words: Sequence[str]) -> int:
 if __name__ == "__main__":
     number, for_tests = int(sys.argv[1]), "tests" in sys.argv[2:]
     gc.disable()
-    for needed in _NEEDED:
+    for needed in _PRELOADED_MODULES:
         importlib.import_module(needed)
     with contextlib.redirect_stdout(io.StringIO()):
         # What is imported by whatever command runs first.
-        _run(["--version"])
+        _run_command(["--version"])
     # Typer checks options with it, and the first use looks for plugins in all packages.
     importlib.import_module("pydantic").TypeAdapter(int)
-    _know_engines()
+    _precompute_engine_ids()
     if for_tests:
         _prepare_for_tests()
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=number) as told:
-        given = _serve(told)
-    subprocess.Popen = _Popen
+        given = _serve_fork_requests(told)
+    subprocess.Popen = _ForkingPopen
     # Without the interpreter's own end, which would touch every object, and so copy what is shared.
-    os._exit(_run(given))
+    os._exit(_run_command(given))

@@ -27,9 +27,9 @@ from dbt_common.tests import enable_test_caching
 from comity.steps.dbt.__main__ import main
 
 sys.path.insert(0, str(Path(__file__).parent))
-from forking_comity import _serve
+from forking_comity import _serve_fork_requests
 
-PROJECT = {
+WARM_UP_PROJECT = {
     "dbt_project.yml": "{name: any, profile: any, flags: {send_anonymous_usage_stats: false}}",
     # For DuckDB, dbt would start threads.
     "profiles.yml": "{any: {target: dev, outputs: {dev: "
@@ -40,50 +40,50 @@ PROJECT = {
 }
 
 
-def _parse_anything() -> None:
+def _warm_up_dbt() -> None:
     """Let dbt compute what is the same for every project, such as the schemas of its files and its own macros."""
     with TemporaryDirectory() as folder:
-        for name, text in PROJECT.items():
+        for name, text in WARM_UP_PROJECT.items():
             path = Path(folder, name)
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
         # The static parser starts threads, too.
         flags = ("--quiet", "--log-level-file", "none", "--no-static-parser")
-        done = dbtRunner().invoke([*flags, "parse", "--project-dir", folder, "--profiles-dir", folder])
-        assert done.success, done.exception
+        result = dbtRunner().invoke([*flags, "parse", "--project-dir", folder, "--profiles-dir", folder])
+        assert result.success, result.exception
 
 
-def _share_templates(folder: Path) -> None:
+def _cache_compiled_templates(folder: Path) -> None:
     """Let all commands share their compiled Jinja templates. Each would compile the same hundred macros."""
-    compile_anew = jinja2.Environment.compile
+    original_compile = jinja2.Environment.compile
 
-    def compiled(environment: jinja2.Environment, source: Any, *more: Any, **options: Any) -> Any:
+    def compile_with_cache(environment: jinja2.Environment, source: Any, *more: Any, **options: Any) -> Any:
         if more or options or not isinstance(source, str):
-            return compile_anew(environment, source, *more, **options)
+            return original_compile(environment, source, *more, **options)
         file = folder / hashlib.sha256(ascii((type(environment), source)).encode()).hexdigest()
         with contextlib.suppress(FileNotFoundError):
             return marshal.loads(file.read_bytes())  # noqa: S302  this program wrote it
-        code, part = compile_anew(environment, source), folder / uuid.uuid4().hex
-        part.write_bytes(marshal.dumps(code))
-        part.replace(file)
+        code, temp_file = original_compile(environment, source), folder / uuid.uuid4().hex
+        temp_file.write_bytes(marshal.dumps(code))
+        temp_file.replace(file)
         return code
 
-    jinja2.Environment.compile = compiled
+    jinja2.Environment.compile = compile_with_cache
 
 
 if __name__ == "__main__":
     number, templates = int(sys.argv[1]), Path(mkdtemp(prefix="templates-"))
-    _share_templates(templates)
+    _cache_compiled_templates(templates)
     FACTORY.load_plugin("duckdb")
     # dbt then remembers each macro that it has parsed, by its text.
     enable_test_caching()
-    _parse_anything()
+    _warm_up_dbt()
     threads = Path("/proc/self/task")
     assert not threads.exists() or len(list(threads.iterdir())) == 1, "a fork is safe without threads alone"
     gc.freeze()
     with socket.socket(fileno=number) as asked:
         try:
-            program, *arguments = _serve(asked)
+            program, *arguments = _serve_fork_requests(asked)
         except SystemExit:
             shutil.rmtree(templates)
             raise

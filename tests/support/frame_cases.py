@@ -62,7 +62,7 @@ FRAMES = {
     "crosstab of bands": pd.crosstab(STAYS.ward, _BANDS.astype(object)),
     "matrix": pd.DataFrame(np.eye(2)),
 }
-UNNAMED = {
+UNNAMED_INDEX_FRAMES = {
     "time series": pd.DataFrame({"days": [1, 2]}, index=pd.date_range("2026-01-01", periods=2)),
     "transposed": STAYS[["days", "year"]].T,
     "quantiles": STAYS[["days"]].quantile([0.1, 0.9]),
@@ -70,5 +70,5 @@ UNNAMED = {
 """Frames whose unnamed index has data that no policy can classify."""
 
 
-def assert_same(actual, expected):
+def assert_frames_identical(actual, expected):
     pd.testing.assert_frame_equal(actual, expected, check_freq=False, check_exact=True)

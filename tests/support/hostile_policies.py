@@ -39,22 +39,22 @@ REQUEST: Final = PolicyRequest(
 )
 
 
-def rule(condition: str, name: str = "a") -> str:
+def build_rule(condition: str, name: str = "a") -> str:
     return f'@id("{name}") permit (principal, action, resource) when {{ {condition} }};'
 
 
-def hostile() -> Iterator[str]:
+def iter_hostile_policies() -> Iterator[str]:
     for count in (100, 5_000, 30_000):
         for opening, closing in (("(", ")"), ("[", "]"), ("{", "}"), ("!", ""), ("-", ""), ('{"a":', "}")):
-            yield rule(opening * count + "1" + closing * count)
-        yield rule("(if true then " * count + "1" + " else true)" * count)
-        yield rule("if true then true else " * count + "true")
+            yield build_rule(opening * count + "1" + closing * count)
+        yield build_rule("(if true then " * count + "1" + " else true)" * count)
+        yield build_rule("if true then true else " * count + "true")
     for chain in ("+1", "-1", "*1", "&&1", "||1", ".a", '["a"]', ".contains(1)"):
-        yield rule("1" + chain * 20_000)
+        yield build_rule("1" + chain * 20_000)
         yield f"permit {chain * 20_000}"
 
 
-SHAPES: Final[tuple[Callable[[int], str], ...]] = (
+NESTING_SHAPES: Final[tuple[Callable[[int], str], ...]] = (
     lambda n: "+".join(["1"] * n) + " > 0",
     lambda n: "*".join(["1"] * n) + " > 0",
     lambda n: "&&".join(["context.fresh"] * n),
@@ -71,48 +71,53 @@ SHAPES: Final[tuple[Callable[[int], str], ...]] = (
 """Each nests in a way of its own, as deep as it is told."""
 
 
-def deepest(shape: Callable[[int], str], name: str) -> str:
+def build_deepest_allowed_rule(shape: Callable[[int], str], name: str) -> str:
     """The deepest text of a shape that the guard lets through."""
     depth = 1
-    while not split_rule_statements(rule(shape(depth + 1), name)).problems:
+    while not split_rule_statements(build_rule(shape(depth + 1), name)).problems:
         depth += 1
-    return rule(shape(depth), name)
+    return build_rule(shape(depth), name)
 
 
-def verdicts(stack: str) -> list[bytes | str]:
+def evaluate_deepest_rules(stack: str) -> list[bytes | str]:
     """What this thread finds of the deepest texts. A name of its own for each makes it parse for itself."""
-    found: list[bytes | str] = []
-    for number, shape in enumerate(SHAPES):
-        outcome = evaluate_rules(compile_rules(deepest(shape, f"{stack}{number}")), REQUEST)
-        found.append(outcome.code if isinstance(outcome, PolicyFault) else encode(outcome))
-    return found
+    results: list[bytes | str] = []
+    for number, shape in enumerate(NESTING_SHAPES):
+        outcome = evaluate_rules(
+            compile_rules(build_deepest_allowed_rule(shape, f"{stack}{number}")), REQUEST
+        )
+        results.append(outcome.code if isinstance(outcome, PolicyFault) else encode(outcome))
+    return results
 
 
-def verdicts_on_a_stack_of(size: int) -> list[bytes | str]:
-    found: list[bytes | str] = []
+def evaluate_with_stack_size(size: int) -> list[bytes | str]:
+    results: list[bytes | str] = []
 
-    def look() -> None:
+    def collect_results() -> None:
         mark_thread_as_deep_stack()
-        found.extend(verdicts(str(size)))
+        results.extend(evaluate_deepest_rules(str(size)))
 
     threading.stack_size(size)
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=collect_results)
     thread.start()
     thread.join()
     threading.stack_size(0)
-    return found
+    return results
 
 
 def main() -> None:
-    for text in hostile():
+    for text in iter_hostile_policies():
         try:
             compile_rules(text[:TEXT_BYTES_MAX])
         except DecodeError:
             continue
         raise SystemExit(f"accepted: {text[:200]}")
     # The smallest first: the system keeps the stack of a thread that has ended, and gives it to the next.
-    shallow, small = verdicts_on_a_stack_of(TOO_SMALL_STACK_BYTES), verdicts_on_a_stack_of(SMALL_STACK_BYTES)
-    deep = verdicts("deep")
+    shallow, small = (
+        evaluate_with_stack_size(TOO_SMALL_STACK_BYTES),
+        evaluate_with_stack_size(SMALL_STACK_BYTES),
+    )
+    deep = evaluate_deepest_rules("deep")
     if deep != small or not all(isinstance(each, bytes) for each in deep):
         raise SystemExit(f"stacks disagree: {deep} {small}")
     # Where the stack is too small there is no verdict; there is never another one.

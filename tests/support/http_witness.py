@@ -16,15 +16,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from proxies import serving
+from proxies import serve_in_thread
 
-Answer = tuple[int, bytes]
+WitnessResponse = tuple[int, bytes]
 PREFIX = "/s3cret"
-DRIPS: Answer = (0, b"")
+ENDLESS_RESPONSE: WitnessResponse = (0, b"")
 """An answer whose body never ends."""
 
 
-def _parent(left: bytes, right: bytes) -> bytes:
+def _hash_children(left: bytes, right: bytes) -> bytes:
     return hashlib.sha256(b"\1" + left + right).digest()
 
 
@@ -42,11 +42,11 @@ def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: 
         if not second:
             return False
         if first & 1 or first == second:
-            one, other = _parent(sibling, one), _parent(sibling, other)
+            one, other = _hash_children(sibling, one), _hash_children(sibling, other)
             while first and not first & 1:
                 first, second = first >> 1, second >> 1
         else:
-            other = _parent(other, sibling)
+            other = _hash_children(other, sibling)
         first, second = first >> 1, second >> 1
     return (one, other, second) == (old_root, new_root, 0)
 
@@ -68,11 +68,11 @@ class HttpWitness:
     keys: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     asked: list[tuple[str, bytes]] = field(default_factory=list)
-    lie: Callable[[str], Answer] | None = None
-    shown: Answer | None = None
+    lie: Callable[[str], WitnessResponse] | None = None
+    shown: WitnessResponse | None = None
     drips: queue.Queue[str] = field(default_factory=queue.Queue)
 
-    def key(self, kind: int = 4) -> str:
+    def format_verifier_key(self, kind: int = 4) -> str:
         data = bytes([kind]) + self.signer.public_key().public_bytes_raw()
         digest = hashlib.sha256(f"{self.name}\n".encode() + data).hexdigest()
         return f"{self.name}+{digest[:8]}+{b64encode(data).decode()}"
@@ -80,16 +80,16 @@ class HttpWitness:
     def register(self, key: str) -> None:
         self.keys[key.partition("+")[0]] = key
 
-    def size(self, origin: str) -> int:
+    def get_log_size(self, origin: str) -> int:
         return int(self.notes[origin].split("\n")[1]) if origin in self.notes else 0
 
-    def cosignature(self, text: str, ahead_s: int = 0) -> bytes:
+    def create_cosignature(self, text: str, ahead_s: int = 0) -> bytes:
         now = int(time.time()) + ahead_s
         signature = self.signer.sign(f"cosignature/v1\ntime {now}\n{text}".encode())
-        data = bytes.fromhex(self.key().split("+")[1]) + now.to_bytes(8) + signature
+        data = bytes.fromhex(self.format_verifier_key().split("+")[1]) + now.to_bytes(8) + signature
         return f"— {self.name} {b64encode(data).decode()}\n".encode()
 
-    def add(self, body: bytes) -> Answer:
+    def add_checkpoint(self, body: bytes) -> WitnessResponse:
         head, text, lines = body.decode().split("\n\n")
         if self.lie is not None:
             return self.lie(f"{text}\n")
@@ -101,12 +101,12 @@ class HttpWitness:
             return 403, b""
         if old > int(size):
             return 400, b""
-        if old != self.size(origin):
-            return 409, b"%d\n" % self.size(origin)
+        if old != self.get_log_size(origin):
+            return 409, b"%d\n" % self.get_log_size(origin)
         old_root = b64decode(self.notes[origin].split("\n")[2]) if old else b""
         if not _is_consistent(old, int(size), old_root, b64decode(root), [b64decode(each) for each in proof]):
             return 422, b""
-        line = self.cosignature(f"{text}\n")
+        line = self.create_cosignature(f"{text}\n")
         self.notes[origin] = f"{text}\n\n{lines}{line.decode()}"
         return 200, line
 
@@ -120,7 +120,7 @@ class HttpWitness:
                     return True
         return False
 
-    def show(self, path: str) -> Answer:
+    def get_checkpoint(self, path: str) -> WitnessResponse:
         for origin, note in self.notes.items():
             if path.endswith(f"/{hashlib.sha256(origin.encode()).hexdigest()}/checkpoint"):
                 return self.shown or (200, note.encode())
@@ -128,40 +128,46 @@ class HttpWitness:
 
 
 @contextmanager
-def http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> Generator[HttpWitness]:
+def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> Generator[HttpWitness]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["content-length"]))
-            mine.asked.append((self.path, body))
-            with turn:
-                answer = mine.add(body) if self.path == f"{PREFIX}/add-checkpoint" else (404, b"")
-            self.answer(*answer)
+            witness.asked.append((self.path, body))
+            with lock:
+                response = (
+                    witness.add_checkpoint(body) if self.path == f"{PREFIX}/add-checkpoint" else (404, b"")
+                )
+            self.write_response(*response)
 
         def do_GET(self) -> None:
-            mine.asked.append((self.path, b""))
-            self.answer(*mine.show(self.path))
+            witness.asked.append((self.path, b""))
+            self.write_response(*witness.get_checkpoint(self.path))
 
-        def answer(self, status: int, body: bytes) -> None:
+        def write_response(self, status: int, body: bytes) -> None:
             self.send_response(status or 200)
-            self.send_header("location", f"{mine.url}/elsewhere")
+            self.send_header("location", f"{witness.url}/elsewhere")
             self.end_headers()
             with contextlib.suppress(OSError):
                 self.wfile.write(body)
                 if not status:
-                    mine.drips.put("begun")
-                while not status and not ended.wait(0.01):
+                    witness.drips.put("begun")
+                while not status and not stopped.wait(0.01):
                     self.wfile.write(b"x")
             if not status:
-                mine.drips.put("ended")
+                witness.drips.put("ended")
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             """Say nothing."""
 
-    server, turn, ended = ThreadingHTTPServer(("127.0.0.1", 0), Handler), threading.Lock(), threading.Event()
+    server, lock, stopped = (
+        ThreadingHTTPServer(("127.0.0.1", 0), Handler),
+        threading.Lock(),
+        threading.Event(),
+    )
     prepare(server)
-    mine = HttpWitness(url=f"http://127.0.0.1:{server.server_port}{PREFIX}")
-    with serving(server):
+    witness = HttpWitness(url=f"http://127.0.0.1:{server.server_port}{PREFIX}")
+    with serve_in_thread(server):
         try:
-            yield mine
+            yield witness
         finally:
-            ended.set()
+            stopped.set()

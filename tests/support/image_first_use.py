@@ -20,7 +20,7 @@ from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
-from command_line import comity
+from command_line import run_comity
 
 TIMEOUT_S = 120
 AGENT_ONLY = "mcp_server"
@@ -82,14 +82,14 @@ def import_node_dependencies() -> None:
             importlib.import_module(module)
 
 
-def run(home: Path, lines: str) -> None:
+def run_commands(home: Path, lines: str) -> None:
     for line in lines.strip().splitlines():
         is_offline = line.startswith(("verify", "key new", "policy lint"))
-        comity(*shlex.split(line), *(() if is_offline else ("--home", home)))
+        run_comity(*shlex.split(line), *(() if is_offline else ("--home", home)))
 
 
 @contextmanager
-def start(home: Path, command: list[str]) -> Generator[Any]:
+def start_process(home: Path, command: list[str]) -> Generator[Any]:
     variables = os.environ | {"COMITY_HOME": str(home)}
     with subprocess.Popen(
         command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
@@ -101,23 +101,25 @@ def start(home: Path, command: list[str]) -> Generator[Any]:
 
 
 def create_study(inviter: Path, invitee: Path) -> None:
-    def expect(home: Path) -> str:
+    def format_expect_options(home: Path) -> str:
         key = tomllib.loads((home / "card.toml").read_text())["organization_key"]["public"]
         return f"--expect-key {key} --automation data-steward"
 
     rows = (f"p{number},{'ab'[number % 2]},2026-01-02T10:00:00+01:00\n" for number in range(60))
     Path("visits.csv").write_text("patient_id,ward,admitted\n" + "".join(rows))
     for home in (inviter, invitee):
-        run(home, f"node status --until all --within {TIMEOUT_S}")
-    command = f"comity coalition invite --name study --table visits.csv --json {expect(invitee)}"
-    with start(inviter, command.split()) as invitation:
+        run_commands(home, f"node status --until all --within {TIMEOUT_S}")
+    command = (
+        f"comity coalition invite --name study --table visits.csv --json {format_expect_options(invitee)}"
+    )
+    with start_process(inviter, command.split()) as invitation:
         code = json.loads(invitation.stdout.readline())["code"]
         with chdir(invitee.parent):
-            run(invitee, f"coalition join {code} {expect(inviter)}")
+            run_commands(invitee, f"coalition join {code} {format_expect_options(inviter)}")
         invitation.communicate(timeout=TIMEOUT_S)
         assert invitation.returncode == 0
     for home in (inviter, invitee):
-        run(home, f"node status --until all --within {TIMEOUT_S}")
+        run_commands(home, f"node status --until all --within {TIMEOUT_S}")
 
 
 def run_probes(probes: list[str]) -> set[int]:
@@ -136,22 +138,22 @@ def set_listeners(config: Path, addresses: dict[str, str]) -> None:
 
 def main(settings: dict[str, Any]) -> None:
     home, partner = Path(os.environ["COMITY_HOME"]), Path("partner/home").absolute()
-    run(home, settings["init"].removeprefix("comity "))
+    run_commands(home, settings["init"].removeprefix("comity "))
     set_listeners(home / "node.toml", settings["listen"])
-    run(home, "config check")
+    run_commands(home, "config check")
     partner.parent.mkdir()
     with chdir(partner.parent):
-        run(partner, "init institute.example --closed --listen 127.0.0.1:0")
-    with start(home, settings["start"]), start(partner, settings["start"]):
+        run_commands(partner, "init institute.example --closed --listen 127.0.0.1:0")
+    with start_process(home, settings["start"]), start_process(partner, settings["start"]):
         import_node_dependencies()
         create_study(home, partner)
         assert run_probes(settings["probes"]) == {0}
-        run(partner, "offer visits.csv")
-        run(home, WHILE_RUNNING)
+        run_commands(partner, "offer visits.csv")
+        run_commands(home, WHILE_RUNNING)
         assert "a,60" in Path("wards.csv").read_text().replace('"', "")
     assert 0 not in run_probes(settings["probes"])
-    run(home, WHILE_STOPPED)
-    comity(
+    run_commands(home, WHILE_STOPPED)
+    run_comity(
         "node", "restore", "comity.backup", "restored", "--organization-key", home / "keys/organization.pem"
     )
 

@@ -21,11 +21,11 @@ from pyiceberg import manifest
 from pyiceberg.catalog import load_catalog
 
 import comity
-from studies import Member, on, policy
-from warehouse_clinic import CODE, RULES, running_clinic, step
+from study_coalitions import StudyMember, build_asset_rule, build_policy_toml
+from warehouse_clinic import CODE, RULES, open_step, run_warehouse_clinic
 
 _CLASSES = ", ".join(f'{name} = "plain"' for name in ("id", "ward", "days", "born", "out"))
-POLICY = policy(
+POLICY = build_policy_toml(
     {
         "*/withheld/**": f'released\ncolumns = {{ email = "identifier", {_CLASSES} }}',
         "*/own/**": "internal",
@@ -34,7 +34,7 @@ POLICY = policy(
     more='[column_classes.released]\nidentifier = ["*email"]\n',
     purposes=("study", "care"),
 )
-OBLIGED = {
+OBLIGATIONS_BY_FOLDER = {
     "pseudonyms": "pseudonym(columns=id|email)",
     "flagged": "without_flagged(column=out)",
     "years": "coarser(columns=born, to=year)",
@@ -47,31 +47,31 @@ OBLIGED = {
 }
 """By the folder below `own`: the obligations of its assets."""
 LAKE_RULES = RULES + "".join(
-    on(f"own/{folder}/*", f'@mode("restrict") @reason("personal") @obliges("{terms}")')
-    for folder, terms in OBLIGED.items()
+    build_asset_rule(f"own/{folder}/*", f'@mode("restrict") @reason("personal") @obliges("{terms}")')
+    for folder, terms in OBLIGATIONS_BY_FOLDER.items()
 )
 _NUMBERS = itertools.count()
 
 
 @contextmanager
-def running_lake_clinic(folder: Path) -> Generator[Member]:
-    with running_clinic(POLICY, LAKE_RULES) as node:
-        withdraw(node, folder, 2)
+def run_lake_clinic(folder: Path) -> Generator[StudyMember]:
+    with run_warehouse_clinic(POLICY, LAKE_RULES) as node:
+        write_withdrawal_list(node, folder, 2)
         yield node
 
 
-def withdraw(node: Member, folder: Path, *ids: int) -> None:
+def write_withdrawal_list(node: StudyMember, folder: Path, *ids: int) -> None:
     """Make the list of people that the assets in `own/hidden` go without."""
-    with step(node, outputs=[comity.Asset("own/withdrawals", store=folder, subject="email")]) as block:
-        block.write("own/withdrawals", visits(*ids))
+    with open_step(node, outputs=[comity.Asset("own/withdrawals", store=folder, subject="email")]) as block:
+        block.write("own/withdrawals", build_visits_table(*ids))
 
 
-def asset_in(folder: str) -> str:
+def make_unique_asset_name(folder: str) -> str:
     """The name of an asset that no other test has."""
     return f"{folder}/t{next(_NUMBERS)}"
 
 
-def visits(*ids: int, ward: str = "A", flagged: int = 0) -> pa.Table:
+def build_visits_table(*ids: int, ward: str = "A", flagged: int = 0) -> pa.Table:
     return pa.table(
         {
             "id": pa.array(ids, pa.int64()),
@@ -85,7 +85,7 @@ def visits(*ids: int, ward: str = "A", flagged: int = 0) -> pa.Table:
 
 
 @dataclass
-class Stored:
+class LakeTable:
     """The table of an asset, without Comity."""
 
     format: str
@@ -104,36 +104,38 @@ class Stored:
     def properties(self) -> dict[str, str]:
         return {"uri": f"sqlite:///{self.folder}/catalog.db", "warehouse": f"file://{self.folder}"}
 
-    def catalog(self) -> Any:
+    def open_catalog(self) -> Any:
         catalog = load_catalog("clinic", **self.properties)
         catalog.create_namespace_if_not_exists("lake")
         return catalog
 
     def load(self) -> Any:
         if self.format == "iceberg":
-            return self.catalog().load_table(f"lake.{self.name}")
+            return self.open_catalog().load_table(f"lake.{self.name}")
         return deltalake.DeltaTable(self.path)
 
     def write(self, table: Any, mode: str = "append", **options: Any) -> None:
         table = pa.table(table)
         if self.format == "iceberg":
-            getattr(self.catalog().create_table_if_not_exists(f"lake.{self.name}", table.schema), mode)(table)
+            getattr(self.open_catalog().create_table_if_not_exists(f"lake.{self.name}", table.schema), mode)(
+                table
+            )
         else:
             deltalake.write_deltalake(self.path, table, mode=mode, **options)
 
-    def table(self) -> pa.Table:
+    def read_table(self) -> pa.Table:
         return self.load().scan().to_arrow() if self.format == "iceberg" else self.load().to_pyarrow_table()
 
-    def column(self, name: str) -> list[Any]:
-        return sorted(self.table()[name].to_pylist(), key=str)
+    def read_sorted_column(self, name: str) -> list[Any]:
+        return sorted(self.read_table()[name].to_pylist(), key=str)
 
-    def files(self) -> list[Path]:
+    def list_data_files(self) -> list[Path]:
         """All data files, the oldest first."""
         return sorted(self.path.rglob("*.parquet"), key=lambda file: file.stat().st_mtime_ns)
 
     def compact(self) -> None:
         if self.format == "iceberg":
-            self.write(self.table(), "overwrite")
+            self.write(self.read_table(), "overwrite")
         else:
             self.load().optimize.compact()
 
@@ -142,7 +144,7 @@ class Stored:
         values = {"columnMapping.mode": "name"}
         self.write(table, configuration={f"delta.{feature}": values.get(feature, "true")})
 
-    def last(self, kind: str) -> Any:
+    def read_last_delta_action(self, kind: str) -> Any:
         """The newest action of a kind in Delta's log."""
         lines = (
             line
@@ -151,54 +153,58 @@ class Stored:
         )
         return [action[kind] for action in map(json.loads, lines) if kind in action][-1]
 
-    def commit(self, *actions: Any) -> None:
+    def commit_delta_actions(self, *actions: Any) -> None:
         """A commit to a Delta table that only Spark would make."""
         log = self.path / f"_delta_log/{self.load().version() + 1:020}.json"
         log.write_text("\n".join(map(json.dumps, actions)))
 
-    def alter(self, column: str, to: str = "", *, anew: bool = False) -> None:
+    def alter_column(self, column: str, to: str = "", *, anew: bool = False) -> None:
         """Rename or drop a column, and perhaps add it anew. No file changes."""
         if self.format == "iceberg":
             with self.load().update_schema() as change:
                 change.rename_column(column, to) if to else change.delete_column(column)
             if anew:
-                self.load().update_schema().union_by_name(visits().schema).commit()
+                self.load().update_schema().union_by_name(build_visits_table().schema).commit()
             return
-        described = self.last("metaData")
-        schema = json.loads(described["schemaString"])
+        metadata = self.read_last_delta_action("metaData")
+        schema = json.loads(metadata["schemaString"])
         (field,) = (field for field in schema["fields"] if field["name"] == column)
         if anew:
             field["metadata"] = {
                 "delta.columnMapping.id": 99,
                 "delta.columnMapping.physicalName": "col-" + "0" * 36,
             }
-            described["configuration"]["delta.columnMapping.maxColumnId"] = "99"
+            metadata["configuration"]["delta.columnMapping.maxColumnId"] = "99"
         elif to:
             field["name"] = to
         else:
             schema["fields"].remove(field)
-        self.commit({"metaData": described | {"schemaString": json.dumps(schema)}})
+        self.commit_delta_actions({"metaData": metadata | {"schemaString": json.dumps(schema)}})
 
-    def hide_first_row(self, email: str = "") -> None:
+    def soft_delete_first_row(self, email: str = "") -> None:
         """Delete a row of the newest file without a rewrite. Iceberg's delete file can repeat an address."""
         if self.format == "delta":
-            added = self.last("add")
-            self.commit(
+            added = self.read_last_delta_action("add")
+            self.commit_delta_actions(
                 {"remove": {"path": added["path"], "dataChange": True}},
-                {"add": added | {"deletionVector": vector(0)}},
+                {"add": added | {"deletionVector": build_deletion_vector(0)}},
             )
             return
 
-        def field(name: str, kind: Any, number: int) -> Any:
+        def build_field(name: str, kind: Any, number: int) -> Any:
             return pa.field(name, kind, metadata={"PARQUET:field_id": str(number)})
 
-        row = field("row", pa.struct([field("email", pa.string(), 2)]), 2147483544)
+        row = build_field("row", pa.struct([build_field("email", pa.string(), 2)]), 2147483544)
         schema = pa.schema(
-            [field("file_path", pa.string(), 2147483546), field("pos", pa.int64(), 2147483545), row]
+            [
+                build_field("file_path", pa.string(), 2147483546),
+                build_field("pos", pa.int64(), 2147483545),
+                row,
+            ]
         )
         path = self.path / "data/deletes.parquet"
         pq.write_table(
-            pa.table([[f"file://{self.files()[-1]}"], [0], [{"email": email}]], schema=schema), path
+            pa.table([[f"file://{self.list_data_files()[-1]}"], [0], [{"email": email}]], schema=schema), path
         )
         deletes = manifest.DataFile.from_args(
             content=manifest.DataFileContent.POSITION_DELETES,
@@ -213,12 +219,12 @@ class Stored:
             patched.setattr(manifest.ManifestWriterV2, "content", lambda _: manifest.ManifestContent.DELETES)
             change.update_snapshot().fast_append().append_data_file(deletes).commit()
 
-    def run(self, statement: str) -> None:
+    def run_suggested_statement(self, statement: str) -> None:
         """Run a statement that Comity has advised."""
         exec(statement, {"table": self.load(), "pyarrow": pa, "write_deltalake": deltalake.write_deltalake})  # noqa: S102
 
 
-def vector(row):
+def build_deletion_vector(row):
     """A deletion vector of one row inside the log: a roaring bitmap in Z85. `deltalake` writes none."""
     data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
     digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
@@ -227,7 +233,7 @@ def vector(row):
     return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
 
 
-def write(node, stored, table, *, purpose="study", save=None, **options):
+def write_governed_table(node, stored, table, *, purpose="study", save=None, **options):
     output = comity.Asset(stored.asset, load=stored.load, save=save or stored.write, **options)
     with comity.step(outputs=[output], home=node.home, code_root=CODE, purpose=purpose) as step:
         assert table is not None, "the block has run"
@@ -235,7 +241,7 @@ def write(node, stored, table, *, purpose="study", save=None, **options):
     return step.versions[0]
 
 
-def read(node, stored, **options):
+def read_governed_ids(node, stored, **options):
     inputs = [comity.Asset(stored.asset, load=stored.load, **options)]
     with comity.step(inputs=inputs, home=node.home, code_root=CODE, purpose="study") as step:
         return sorted(step.read(stored.asset)["id"])

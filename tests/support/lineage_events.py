@@ -15,7 +15,7 @@ from openlineage.client.serde import Serde
 
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from receivers import Receiver
+from http_receiver import Receiver
 
 SCHEMA = json.loads((Path(__file__).parents[2] / "docs/governance-facet.schema.json").read_text())
 FACETS = {
@@ -27,7 +27,7 @@ FACETS = {
 }
 
 
-def with_endpoint(home: NodeDirectory, url: str, token: str = "") -> None:
+def configure_openlineage(home: NodeDirectory, url: str, token: str = "") -> None:
     config = replace(read_config(home.config), openlineage_url=url)
     if token:
         (home.path / "token").touch(0o600)
@@ -36,7 +36,7 @@ def with_endpoint(home: NodeDirectory, url: str, token: str = "") -> None:
     write_config(home.config, config, replace=True)
 
 
-def checked(event: Any) -> Any:
+def validate_event(event: Any) -> Any:
     """The same event, if the official client builds it from its parts."""
     built = official.RunEvent(
         eventType=official.RunState(event["eventType"]),
@@ -48,15 +48,17 @@ def checked(event: Any) -> Any:
         outputs=[official.OutputDataset(**each) for each in event["outputs"]],
     )
     assert Serde.to_dict(built).keys() == event.keys()
-    assert _unversioned(built.schemaURL) == _unversioned(event["schemaURL"])
-    for holder in (event["run"], *event["outputs"]):
-        for name, facet in holder.get("facets", {}).items():
+    assert _strip_schema_version(built.schemaURL) == _strip_schema_version(event["schemaURL"])
+    for facet_owner in (event["run"], *event["outputs"]):
+        for name, facet in facet_owner.get("facets", {}).items():
             if name == "comity_governance":
                 jsonschema.validate(facet, {**SCHEMA, "additionalProperties": False})
                 continue
             fields = {key: value for key, value in facet.items() if not key.startswith("_")}
-            made = FACETS[name](**fields, producer=facet["_producer"])
-            assert _unversioned(made._schemaURL) == _unversioned(facet["_schemaURL"])
+            official_facet = FACETS[name](**fields, producer=facet["_producer"])
+            assert _strip_schema_version(official_facet._schemaURL) == _strip_schema_version(
+                facet["_schemaURL"]
+            )
     # DataHub fails without these, and Marquez on other namespaces.
     assert "processing_engine" in event["run"]["facets"]
     for entity in (event["job"], *event["inputs"], *event["outputs"]):
@@ -65,22 +67,22 @@ def checked(event: Any) -> Any:
     return event
 
 
-def _unversioned(url: str) -> list[str]:
+def _strip_schema_version(url: str) -> list[str]:
     """A later client may name a later version of a schema."""
     return [part for part in url.split("/") if not part[:1].isdigit()]
 
 
-async def events(endpoint: Receiver, count: int) -> list[Any]:
-    return [checked(await endpoint.next()) for _ in range(count)]
+async def receive_events(endpoint: Receiver, count: int) -> list[Any]:
+    return [validate_event(await endpoint.receive_json()) for _ in range(count)]
 
 
-def kinds(some: list[Any]) -> list[str]:
+def summarize_events(some: list[Any]) -> list[str]:
     return [f"{each['eventType']} {each['job']['name']}" for each in some]
 
 
-def names(datasets: list[Any]) -> list[tuple[str, str]]:
+def list_dataset_names(datasets: list[Any]) -> list[tuple[str, str]]:
     return [(each["namespace"], each["name"]) for each in datasets]
 
 
-def governance(event: Any) -> Any:
+def get_governance_facet(event: Any) -> Any:
     return event["run"]["facets"]["comity_governance"]

@@ -6,13 +6,13 @@ import subprocess
 from pathlib import Path
 
 
-def processes(place: Path) -> list[int]:
+def find_local_node_pids(place: Path) -> list[int]:
     """The processes of local nodes whose state is in a folder."""
-    listed = subprocess.run(
+    ps_output = subprocess.run(
         ["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True
     ).stdout
     return [
         int(line.split()[0])
-        for line in listed.splitlines()
+        for line in ps_output.splitlines()
         if "comity.node.local_node" in line and f"{place}/" in line
     ]

@@ -17,30 +17,32 @@ from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.serialization.body_decoding import decode_body
 
 
-def _node_of(home, member):
+def _load_node_identity(home, member):
     """The node's key as an author, and its certificate."""
     file = read_coalition_file(home.coalition)
     (certificate,) = (
         each for each in file.get_records_by_kind("node_certificate") if each.header.member == member
     )
-    author = SigningIdentity(
+    identity = SigningIdentity(
         member, load_key(home.get_key_path(NODE_KEY)), bytes(32), certificate.id, file.coalition
     )
-    return author, decode_body(certificate, NodeCertificate)
+    return identity, decode_body(certificate, NodeCertificate)
 
 
-def proof_against(home, member):
-    author, certificate = _node_of(home, member)
-    origin = build_log_origin(member, author.coalition, author.signer.public_key)
+def build_split_log_proof(home, member):
+    identity, certificate = _load_node_identity(home, member)
+    origin = build_log_origin(member, identity.coalition, identity.signer.public_key)
     notes = (
-        sign_note(str(Checkpoint(origin, 99, root * 32)), origin, author.signer) for root in (b"a", b"b")
+        sign_note(str(Checkpoint(origin, 99, root * 32)), origin, identity.signer) for root in (b"a", b"b")
     )
     return build_fork_proof(*(verify_checkpoint(each.to_bytes(), [certificate]) for each in notes))
 
 
-def stored(home, member, proof, *subject):
+def sign_and_store_proof(home, member, proof, *subject):
     """Sign a proof with the key of a stopped node, and put it into its store. Returns its id."""
-    record = _node_of(home, member)[0].create_record("misbehaviour", proof, int(time.time()), subject=subject)
+    record = _load_node_identity(home, member)[0].create_record(
+        "misbehaviour", proof, int(time.time()), subject=subject
+    )
     with closing(Store(home.store)) as store:
         store.put([record], own=True)
     return record.id.hex()

@@ -17,22 +17,27 @@ from urllib.parse import parse_qsl
 from joserfc import jwt
 from joserfc.jwk import ECKey
 
-from machine_tools import ROOT, cannot, tool
-from ports import free_ports
-from proxies import secure, serving
+from ports import find_free_ports
+from proxies import enable_tls, serve_in_thread
+from system_tools import ROOT, require_tool, skip_or_fail_in_ci
 
 SECRET = "a client's secret: 100% + more"
 
 
 @contextmanager
-def real_provider(back: str) -> Generator[str]:
+def run_real_provider(back: str) -> Generator[str]:
     """Run oidc-provider, and yield its issuer."""
     folder = ROOT / ".venv-oidc-provider/node_modules/oidc-provider"
     if not folder.exists():
-        cannot("oidc-provider is not here: scripts/test --all fetches it with npm")
-    (port,) = free_ports(1)
-    words = [tool("node", "nodejs"), Path(__file__).with_name("oidc_provider.mjs"), folder, str(port)]
-    with subprocess.Popen([*words, back, SECRET], stdout=subprocess.PIPE, text=True) as process:
+        skip_or_fail_in_ci("oidc-provider is not here: scripts/test --all fetches it with npm")
+    (port,) = find_free_ports(1)
+    command = [
+        require_tool("node", "nodejs"),
+        Path(__file__).with_name("oidc_provider.mjs"),
+        folder,
+        str(port),
+    ]
+    with subprocess.Popen([*command, back, SECRET], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert "listening\n" in (process.stdout or ())
             yield f"http://127.0.0.1:{port}"
@@ -40,18 +45,18 @@ def real_provider(back: str) -> Generator[str]:
             process.kill()
 
 
-def new_key() -> ECKey:
+def generate_key() -> ECKey:
     return ECKey.generate_key("P-256", auto_kid=True)
 
 
 @dataclass
-class SmallProvider:
+class FakeOidcProvider:
     """Takes the nonce as its code. `claims`, `tokens` and `metadata` change its answers; None leaves a key out."""
 
     issuer: str
     port: int
     certificate: Path | None = None
-    key: ECKey = field(default_factory=new_key)
+    key: ECKey = field(default_factory=generate_key)
     sign: Callable[[dict[str, Any]], str] | None = None
     claims: dict[str, Any] = field(default_factory=dict[str, Any])
     tokens: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -61,17 +66,17 @@ class SmallProvider:
     forms: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
     takes_codes: threading.Event = field(default_factory=threading.Event)
 
-    def answer(self, path: str, form: dict[str, str]) -> tuple[int, Any]:
+    def handle_request(self, path: str, form: dict[str, str]) -> tuple[int, Any]:
         if path == "/keys":
             return 200, {"keys": [self.key.as_dict(private=False)]}
         if path == "/user":
             return 200, self.user
         if path != "/token":
             paths = {"authorization_endpoint": "in", "token_endpoint": "token", "jwks_uri": "keys"}
-            found = {
+            endpoints = {
                 name: f"{self.issuer}/{to}" for name, to in {**paths, "userinfo_endpoint": "user"}.items()
             }
-            return 200, {"issuer": self.issuer, **found, **self.metadata}
+            return 200, {"issuer": self.issuer, **endpoints, **self.metadata}
         self.forms.append(form)
         if "code" in form:
             self.takes_codes.wait(60)
@@ -79,22 +84,22 @@ class SmallProvider:
             return self.refusal[0], {"error": self.refusal[1], "error_description": SECRET}
         now = int(time.time())
         claims = {"iss": self.issuer, "aud": "comity", "sub": "anna", "iat": now, "exp": now + 3_600}
-        claims = _given(claims | {"nonce": form.get("code"), "groups": ["officers"]} | self.claims)
+        claims = _drop_none_values(claims | {"nonce": form.get("code"), "groups": ["officers"]} | self.claims)
         token = (
             self.sign(claims)
             if self.sign
             else jwt.encode({"alg": "ES256", "kid": self.key.kid}, claims, self.key)
         )
         tokens = {"access_token": "a", "refresh_token": f"refresh {len(self.forms)}", "id_token": token}
-        return 200, _given(tokens | self.tokens)
+        return 200, _drop_none_values(tokens | self.tokens)
 
 
-def _given(values: dict[str, Any]) -> dict[str, Any]:
+def _drop_none_values(values: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
 @contextmanager
-def small_provider(host: str = "", place: Path = Path()) -> Generator[SmallProvider]:
+def run_fake_provider(host: str = "", place: Path = Path()) -> Generator[FakeOidcProvider]:
     """With a host, it speaks TLS under that name."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -103,8 +108,8 @@ def small_provider(host: str = "", place: Path = Path()) -> Generator[SmallProvi
 
         def do_GET(self) -> None:
             form = dict(parse_qsl(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()))
-            status, said = mine.answer(self.path, form)
-            body = json.dumps(said).encode()
+            status, payload = provider.handle_request(self.path, form)
+            body = json.dumps(payload).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -115,8 +120,8 @@ def small_provider(host: str = "", place: Path = Path()) -> Generator[SmallProvi
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.socket.listen(64)
     port = server.server_port
-    mine = SmallProvider(f"https://{host}" if host else f"http://127.0.0.1:{port}", port)
-    mine.certificate = secure(server, place, host) if host else None
-    mine.takes_codes.set()
-    with serving(server):
-        yield mine
+    provider = FakeOidcProvider(f"https://{host}" if host else f"http://127.0.0.1:{port}", port)
+    provider.certificate = enable_tls(server, place, host) if host else None
+    provider.takes_codes.set()
+    with serve_in_thread(server):
+        yield provider

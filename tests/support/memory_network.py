@@ -57,14 +57,14 @@ class MemoryNetwork:
     def partition(self, *sides: Iterable[Peer]) -> None:
         """Only nodes of one side reach each other. Nodes that are not named form one more side."""
         self._side = {peer.transport_key: index for index, side in enumerate(sides, 1) for peer in side}
-        self.settle()
+        self.update_connections()
 
-    def separate(self, left: Peer, right: Peer) -> None:
+    def disconnect_pair(self, left: Peer, right: Peer) -> None:
         """These two reach each other no more; both may reach others."""
         self._apart.add(frozenset((left.transport_key, right.transport_key)))
-        self.settle()
+        self.update_connections()
 
-    def heal(self) -> None:
+    def heal_partitions(self) -> None:
         self._apart.clear()
         self.partition()
 
@@ -73,33 +73,33 @@ class MemoryNetwork:
         if transport.key in self._running:
             raise ConfigError("a node with this transport key runs already")
         self._running[transport.key] = transport
-        self.settle()
+        self.update_connections()
 
     def stop(self, transport: MemoryTransport) -> None:
         del self._running[transport.key]
-        self.settle()
+        self.update_connections()
 
-    def settle(self) -> None:
+    def update_connections(self) -> None:
         """Connect every two that run, name each other and share a side; disconnect all others."""
         for transport in self._running.values():
-            transport.settle(self._running)
+            transport.update_connections(self._running)
 
-    def joined(self, left: bytes, right: bytes) -> bool:
+    def can_connect(self, left: bytes, right: bytes) -> bool:
         same_side = self._side.get(left, 0) == self._side.get(right, 0)
         return same_side and frozenset((left, right)) not in self._apart
 
-    def reached_from(self, start: MemoryTransport) -> list[MemoryTransport]:
+    def find_reachable_nodes(self, start: MemoryTransport) -> list[MemoryTransport]:
         """Everyone whom gossip of a node reaches, over others where there is no connection; without itself."""
         reached = {start.key: start}
         waiting = [start]
         while waiting:
-            for other in waiting.pop().neighbours():
+            for other in waiting.pop().list_neighbors():
                 if other.key not in reached:
                     reached[other.key] = other
                     waiting.append(other)
         return [other for key, other in reached.items() if key != start.key]
 
-    async def carry(self) -> bool:
+    async def simulate_transit(self) -> bool:
         """One way of one message: how long it takes, and whether it arrives."""
         lost = self.rng.randrange(_MILLION) < self.loss_ppm
         with trio.move_on_after(self.rng.uniform(*self.delay_s)):
@@ -108,14 +108,14 @@ class MemoryNetwork:
 
 
 @dataclass(eq=False)
-class _Call:
+class _PendingRequest:
     """A request whose answer is awaited; an empty outcome says that the connection ended."""
 
     is_for_files: bool = False
     outcome: bytes | RequestFailureReason | None = None
     done: trio.Event = field(default_factory=trio.Event)
 
-    def end(self, outcome: bytes | RequestFailureReason | None) -> None:
+    def complete(self, outcome: bytes | RequestFailureReason | None) -> None:
         if not self.done.is_set():
             self.outcome = outcome
             self.done.set()
@@ -133,7 +133,7 @@ class MemoryGossip:
             raise LocalProtocolError(
                 f"the message is {len(payload)} bytes, but the limit is {NOTICE_BYTES_MAX}"
             )
-        self._transport.spread(payload)
+        self._transport.broadcast(payload)
 
     def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         return self.listener.subscribe_to_messages()
@@ -159,7 +159,7 @@ class MemoryTransport:
         self._bounds = bounds if bounds is not None else ConnectionLimits()
         self._peers: dict[PeerName, Peer] = {}
         self._links: dict[PeerName, MemoryTransport] = {}
-        self._calls: dict[PeerName, set[_Call]] = {}
+        self._calls: dict[PeerName, set[_PendingRequest]] = {}
         self._places: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
         self._working: dict[bytes, int] = {}
         self._presence = PresenceTracker()
@@ -182,29 +182,29 @@ class MemoryTransport:
             finally:
                 self._nursery = None
                 self._network.stop(self)
-                self.settle({})
+                self.update_connections({})
 
-    def neighbours(self) -> list[MemoryTransport]:
+    def list_neighbors(self) -> list[MemoryTransport]:
         return list(self._links.values())
 
-    def spread(self, payload: bytes) -> None:
+    def broadcast(self, payload: bytes) -> None:
         """Bring a message to all who can be reached, each after a time of its own, or not at all."""
         if self._nursery is not None:
-            for other in self._network.reached_from(self):
-                self._nursery.start_soon(self._bring, other, payload)
+            for other in self._network.find_reachable_nodes(self):
+                self._nursery.start_soon(self._deliver_gossip, other, payload)
 
-    async def _bring(self, other: MemoryTransport, payload: bytes) -> None:
-        if await self._network.carry():
-            other.hear(self.key, payload)
+    async def _deliver_gossip(self, other: MemoryTransport, payload: bytes) -> None:
+        if await self._network.simulate_transit():
+            other.receive_gossip(self.key, payload)
 
-    def hear(self, author: bytes, payload: bytes) -> None:
+    def receive_gossip(self, author: bytes, payload: bytes) -> None:
         """A message has arrived. That of somebody who is no peer is dropped, and what is beyond its author's pace.
 
         Nobody forwards here, and nobody can name another as the author: there is nothing else to count.
         """
-        pace = compute_accepted_message_rate(1 + len(self._peers))
+        rate = compute_accepted_message_rate(1 + len(self._peers))
         for name, peer in self._peers.items():
-            if peer.transport_key == author and self._authors.try_acquire(name, pace):
+            if peer.transport_key == author and self._authors.try_acquire(name, rate):
                 self.gossip.listener.deliver_message(name, payload)
 
     async def serve_invitee(
@@ -240,15 +240,15 @@ class MemoryTransport:
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
         self._peers = validate_peers(peers, self.key)
-        self._network.settle()
+        self._network.update_connections()
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        return await self._ask(peer, payload, timeout_s, _Call())
+        return await self._send_request(peer, payload, timeout_s, _PendingRequest())
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         if peer in self.unwilling:
             raise RequestError(RequestFailureReason.RELAY_UNWILLING, peer, relay=self.unwilling[peer])
-        return await self._ask(peer, payload, timeout_s, _Call(is_for_files=True))
+        return await self._send_request(peer, payload, timeout_s, _PendingRequest(is_for_files=True))
 
     def set_file_handler(self, handler: RequestHandler) -> None:
         self._files_handler = handler
@@ -256,7 +256,9 @@ class MemoryTransport:
     def get_peers_without_file_relay(self) -> dict[PeerName, PeerName]:
         return dict(self.unwilling)
 
-    async def _ask(self, peer: PeerName, payload: bytes, timeout_s: float, call: _Call) -> bytes:
+    async def _send_request(
+        self, peer: PeerName, payload: bytes, timeout_s: float, call: _PendingRequest
+    ) -> bytes:
         if peer not in self._peers:
             raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
         if len(payload) > self._bounds.frame_bytes:
@@ -267,11 +269,11 @@ class MemoryTransport:
         calls = self._calls.setdefault(peer, set())
         calls.add(call)
         allowed = FILE_REQUESTS_MAX if call.is_for_files else self._bounds.in_flight
-        places = self._places.setdefault((peer, call.is_for_files), trio.CapacityLimiter(allowed))
+        limiter = self._places.setdefault((peer, call.is_for_files), trio.CapacityLimiter(allowed))
         try:
             with trio.move_on_after(max(0.0, timeout_s)) as deadline:
-                async with places:
-                    remote.take(self, call, payload)
+                async with limiter:
+                    remote.accept_request(self, call, payload)
                     await call.done.wait()
         finally:
             calls.discard(call)
@@ -283,58 +285,64 @@ class MemoryTransport:
             raise RequestError(call.outcome, peer, "reported by the peer")
         return call.outcome
 
-    def take(self, sender: MemoryTransport, call: _Call, payload: bytes) -> None:
+    def accept_request(self, sender: MemoryTransport, call: _PendingRequest, payload: bytes) -> None:
         """Take a request of another node of the network."""
         if self._nursery is None:
-            call.end(None)
+            call.complete(None)
         else:
             self._nursery.start_soon(self._serve, sender, call, payload)
 
-    def settle(self, running: dict[bytes, MemoryTransport]) -> None:
+    def update_connections(self, running: dict[bytes, MemoryTransport]) -> None:
         """Compare the connections with what they should be now. Called by the network."""
         links: dict[PeerName, MemoryTransport] = {}
         for name, peer in self._peers.items():
             remote = running.get(peer.transport_key)
-            if remote is not None and remote.knows(self.key) and self._network.joined(self.key, remote.key):
+            if (
+                remote is not None
+                and remote.has_peer(self.key)
+                and self._network.can_connect(self.key, remote.key)
+            ):
                 links[name] = remote
         for name, remote in tuple(self._links.items()):
             if links.get(name) is not remote:
                 for call in self._calls.pop(name, set()):
-                    call.end(None)
+                    call.complete(None)
                 self._presence.set_peer_connected(name, up=False)
         self._links = links
         for name in self._links:
             self._presence.set_peer_connected(name, up=True)
 
-    def knows(self, key: bytes) -> bool:
+    def has_peer(self, key: bytes) -> bool:
         return any(peer.transport_key == key for peer in self._peers.values())
 
-    async def _serve(self, sender: MemoryTransport, call: _Call, payload: bytes) -> None:
+    async def _serve(self, sender: MemoryTransport, call: _PendingRequest, payload: bytes) -> None:
         name = next((peer.name for peer in self._peers.values() if peer.transport_key == sender.key), None)
-        if not await self._network.carry() or name is None or self._links.get(name) is not sender:
+        if not await self._network.simulate_transit() or name is None or self._links.get(name) is not sender:
             return
         if call.is_for_files:
-            outcome = await self._answer(self._files_handler, name, payload)
+            outcome = await self._call_handler(self._files_handler, name, payload)
         elif self._working.get(sender.key, 0) >= self._bounds.in_flight:
             outcome = RequestFailureReason.BUSY
         else:
-            outcome = await self._work(name, sender.key, payload)
-        if await self._network.carry():
-            call.end(outcome)
+            outcome = await self._handle_counted_request(name, sender.key, payload)
+        if await self._network.simulate_transit():
+            call.complete(outcome)
 
-    async def _work(self, name: PeerName, key: bytes, payload: bytes) -> bytes | RequestFailureReason:
+    async def _handle_counted_request(
+        self, name: PeerName, key: bytes, payload: bytes
+    ) -> bytes | RequestFailureReason:
         self._working[key] = self._working.get(key, 0) + 1
         try:
-            return await self._answer(self._handler, name, payload)
+            return await self._call_handler(self._handler, name, payload)
         finally:
             self._working[key] -= 1
 
-    async def _answer(
+    async def _call_handler(
         self, handler: RequestHandler, name: PeerName, payload: bytes
     ) -> bytes | RequestFailureReason:
         try:
-            answer = await handler(name, payload)
+            response = await handler(name, payload)
         except Exception:  # noqa: BLE001  as on the real road: a handler's fault ends one request and no more
             _log.exception("handler_failed", extra={"peer": name})
             return RequestFailureReason.FAILED
-        return answer if len(answer) <= self._bounds.frame_bytes else RequestFailureReason.TOO_LARGE
+        return response if len(response) <= self._bounds.frame_bytes else RequestFailureReason.TOO_LARGE

@@ -132,14 +132,14 @@ class MemoryStore:
         if self._closed:
             raise StoreError("the store in memory is closed")
 
-    def _set(self, table: dict[_K, _V], key: _K, value: _V) -> None:
+    def _set_with_undo(self, table: dict[_K, _V], key: _K, value: _V) -> None:
         """Write, so that the batch can be taken back."""
         self._undo.append((table, key, table.get(key, _ABSENT)))
         table[key] = value
 
-    def _count(self, counter: str, scope: bytes) -> int:
+    def _increment_counter(self, counter: str, scope: bytes) -> int:
         count = self._counts.get((counter, scope), 0)
-        self._set(self._counts, (counter, scope), count + 1)
+        self._set_with_undo(self._counts, (counter, scope), count + 1)
         return count
 
     # Records
@@ -152,28 +152,32 @@ class MemoryStore:
 
     def _put_record(self, record: SignedRecord, *, own: bool) -> bool:
         coalition, log = get_coalition_id(record), get_record_log(record)
-        held = self._records.get(record.id)
-        if held is None:
-            self._set(self._records, record.id, record)
-            self._set(self._places, record.id, len(self._places) + 1)
-            self._set(self._ids, len(self._places), record.id)
+        existing = self._records.get(record.id)
+        if existing is None:
+            self._set_with_undo(self._records, record.id, record)
+            self._set_with_undo(self._places, record.id, len(self._places) + 1)
+            self._set_with_undo(self._ids, len(self._places), record.id)
             self._index_by_asset(record)
             for subject in record.header.subject:
-                self._set(self._about.setdefault(subject, {}), record.id, None)
-            self._set(self._kinds.setdefault(record.header.kind, {}), record.id, None)
+                self._set_with_undo(self._about.setdefault(subject, {}), record.id, None)
+            self._set_with_undo(self._kinds.setdefault(record.header.kind, {}), record.id, None)
             if log == "governance":
-                self._set(self._feeds, (coalition, 1 + self._count("feed", coalition)), record.id)
-        elif held.body_bytes is None and record.body_bytes is not None:
-            self._set(self._records, record.id, dataclasses.replace(held, body_bytes=record.body_bytes))
+                self._set_with_undo(
+                    self._feeds, (coalition, 1 + self._increment_counter("feed", coalition)), record.id
+                )
+        elif existing.body_bytes is None and record.body_bytes is not None:
+            self._set_with_undo(
+                self._records, record.id, dataclasses.replace(existing, body_bytes=record.body_bytes)
+            )
             self._index_by_asset(record)
         is_new_own = own and record.id not in self._logged
-        if held is None if is_logged(record, self.node_keys) else is_new_own:
-            self._set(self._leaves, len(self._leaves), record.id)
+        if existing is None if is_logged(record, self.node_keys) else is_new_own:
+            self._set_with_undo(self._leaves, len(self._leaves), record.id)
         if is_new_own:
-            index = self._count(log, coalition)
-            self._set(self._logs, (coalition, log, index), record.id)
-            self._set(self._logged, record.id, index)
-        return held is None
+            index = self._increment_counter(log, coalition)
+            self._set_with_undo(self._logs, (coalition, log, index), record.id)
+            self._set_with_undo(self._logged, record.id, index)
+        return existing is None
 
     def _index_by_asset(self, record: SignedRecord) -> None:
         for row in derive_index_rows(build_record_row(record, self._places[record.id])):
@@ -192,8 +196,8 @@ class MemoryStore:
     def list_ids_in_range(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
         with self._lock:
             self._require_open()
-            found = sorted(i for i in self._records if first <= i <= last)
-            return [(i, self._records[i].header.kind) for i in found[:limit]]
+            matches = sorted(i for i in self._records if first <= i <= last)
+            return [(i, self._records[i].header.kind) for i in matches[:limit]]
 
     def find_by_subject(
         self,
@@ -206,10 +210,10 @@ class MemoryStore:
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
         with self._lock:
-            found = self.get(sorted(i for i in self._about.get(subject, ()) if i > after))
+            matches = self.get(sorted(i for i in self._about.get(subject, ()) if i > after))
         return [
             record
-            for record in found
+            for record in matches
             if kind in (None, record.header.kind)
             and member in (None, record.header.member)
             and not (execution and get_record_log(record) == "governance")
@@ -219,16 +223,20 @@ class MemoryStore:
         self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[RecordRow]:
         with self._lock:
-            return self._after((self._places[i] for i in self._about.get(subject, ())), after)[:limit]
+            return self._list_rows_after((self._places[i] for i in self._about.get(subject, ())), after)[
+                :limit
+            ]
 
-    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[RecordRow]:
-        found = self.get_by_row_numbers(sorted(place for place in places if place > after))
-        return [each for each in found if coalition in (None, get_coalition_id(self._records[each.id]))]
+    def _list_rows_after(
+        self, places: Iterable[int], after: int, coalition: bytes | None = None
+    ) -> list[RecordRow]:
+        matches = self.get_by_row_numbers(sorted(row_number for row_number in places if row_number > after))
+        return [each for each in matches if coalition in (None, get_coalition_id(self._records[each.id]))]
 
     def index_under_subject(self, subject: bytes, record: bytes) -> None:
         with self.open_batch():
             if record in self._records:
-                self._set(self._about.setdefault(subject, {}), record, None)
+                self._set_with_undo(self._about.setdefault(subject, {}), record, None)
 
     def find_by_kind(
         self,
@@ -242,40 +250,40 @@ class MemoryStore:
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
         with self._lock:
-            found = self.get(self._kinds.get(kind, ()))
-        wanted = [
+            matches = self.get(self._kinds.get(kind, ()))
+        selected = [
             record
-            for record in found
+            for record in matches
             if coalition in (None, get_coalition_id(record))
             and record.header.at >= since
             and member in (None, record.header.member)
             and name in (None, record.header.name)
             and (before is None or (record.header.at, record.id) < before)
         ]
-        return sorted(wanted, key=lambda record: (record.header.at, record.id), reverse=True)[:limit]
+        return sorted(selected, key=lambda record: (record.header.at, record.id), reverse=True)[:limit]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
-        found = self.find_by_kind(kind, before=before, limit=len(self._records))
-        return min(limit, sum(record.header.at >= since for record in found))
+        matches = self.find_by_kind(kind, before=before, limit=len(self._records))
+        return min(limit, sum(record.header.at >= since for record in matches))
 
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
-        found = (
+        matches = (
             self._places[each.id] for each in self.find_by_kind(kind, since=since, limit=len(self._records))
         )
-        return sorted(place for place in found if place > after)
+        return sorted(row_number for row_number in matches if row_number > after)
 
-    def lose_body(self, record: bytes) -> None:
+    def drop_body(self, record: bytes) -> None:
         self._records[record] = dataclasses.replace(self._records[record], body_bytes=None)
 
     def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         with self._lock:
             self._require_open()
             end = self._counts.get(("feed", coalition), 0)
-            found = [
+            matches = [
                 (position, self._records[self._feeds[coalition, position]])
                 for position in range(after + 1, min(after + records_max, end) + 1)
             ]
-        return build_feed_page(found, after, end, bytes_max)
+        return build_feed_page(matches, after, end, bytes_max)
 
     def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
         page = self.read_feed_page(coalition, 0, records_max=count, bytes_max=2**40)
@@ -295,7 +303,7 @@ class MemoryStore:
 
     # Records by asset
 
-    def _of(self, form: type, first: object = None) -> list[Any]:
+    def _list_table_rows(self, form: type, first: object = None) -> list[Any]:
         with self._lock:
             self._require_open()
             if first is not None:
@@ -317,28 +325,34 @@ class MemoryStore:
     ) -> list[bytes]:
         places = {
             row.row
-            for row in self._of(OutputRow, asset)
+            for row in self._list_table_rows(OutputRow, asset)
             if run in (None, row.run) and member in (None, row.member) and row.at >= since
             if partition is None or row.first_partition <= partition <= row.last_partition
         }
-        pairs = [(row.at, row.id) for row in self._after(places, 0, coalition)]
+        pairs = [(row.at, row.id) for row in self._list_rows_after(places, 0, coalition)]
         pairs = sorted(pairs, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
         return [pair[1] for pair in pairs if before is None or pair < before][: None if limit < 0 else limit]
 
     def find_runs_by_prefix(self, coalition: bytes, prefix: str) -> list[str]:
-        rows = (row for row in self._of(OutputRow) if row.run.startswith(prefix))
-        return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
-
-    def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
-        return self._after((row.row for row in self._of(VersionRow, asset)), after, coalition)[:limit]
-
-    def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
-        return self._after((row.row for row in self._of(VersionRow) if row.has_subjects), after, coalition)[
-            :limit
+        rows = (row for row in self._list_table_rows(OutputRow) if row.run.startswith(prefix))
+        return sorted({row.run for row in rows if self._list_rows_after([row.row], 0, coalition)})[
+            :QUERY_ROWS_MAX
         ]
 
+    def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
+        return self._list_rows_after(
+            (row.row for row in self._list_table_rows(VersionRow, asset)), after, coalition
+        )[:limit]
+
+    def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
+        return self._list_rows_after(
+            (row.row for row in self._list_table_rows(VersionRow) if row.has_subjects), after, coalition
+        )[:limit]
+
     def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
-        places = sorted(row.row for row in self._of(InputRow, version) if row.promoted and row.row > after)
+        places = sorted(
+            row.row for row in self._list_table_rows(InputRow, version) if row.promoted and row.row > after
+        )
         return self.get_by_row_numbers(places[:limit])
 
     def add_input(self, version: bytes, made: bytes) -> None:
@@ -346,15 +360,15 @@ class MemoryStore:
             self.save(InputRow(version, promoted=True, row=self._places[made]))
 
     def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
-        return {row.row for version in versions for row in self._of(InputRow, version)}
+        return {row.row for version in versions for row in self._list_table_rows(InputRow, version)}
 
     def get_by_row_numbers(self, row_numbers: Iterable[int]) -> list[RecordRow]:
         with self._lock:
             self._require_open()
             return [
-                build_record_row(self._records[self._ids[place]], place)
-                for place in row_numbers
-                if place in self._ids
+                build_record_row(self._records[self._ids[row_number]], row_number)
+                for row_number in row_numbers
+                if row_number in self._ids
             ]
 
     # The feeds of peers
@@ -366,19 +380,19 @@ class MemoryStore:
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: FeedCursor) -> None:
         with self.open_batch():
-            self._set(self._cursors, (peer, coalition), cursor)
+            self._set_with_undo(self._cursors, (peer, coalition), cursor)
 
     # What is said once
 
     def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         require_kind(record, "vote")
-        return self._once(
+        return self._put_once(
             [compute_round_key("vote", get_coalition_id(record), intent, t)], record, durable=False
         )
 
     def put_vote_request_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         require_kind(record, "ask")
-        return self._once(
+        return self._put_once(
             [compute_round_key("ask", get_coalition_id(record), intent, t)], record, durable=False
         )
 
@@ -397,17 +411,17 @@ class MemoryStore:
             compute_start_key(coalition, permit, asset, each, attempt)
             for each in (partition, *other_partitions)
         ]
-        return self._once(slots, record, durable=True)
+        return self._put_once(slots, record, durable=True)
 
-    def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
+    def _put_once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
         with self.open_batch(durable=durable):
             for slot in slots:
-                held = self._once_by_slot.get(slot)
-                if held is not None:
-                    return self._records[held]
+                existing = self._once_by_slot.get(slot)
+                if existing is not None:
+                    return self._records[existing]
             self._put_record(record, own=True)
             for slot in slots:
-                self._set(self._once_by_slot, slot, record.id)
+                self._set_with_undo(self._once_by_slot, slot, record.id)
             return record
 
     # What this node knows for itself
@@ -417,19 +431,24 @@ class MemoryStore:
             rows = self._fetch_rows.setdefault((type(row), astuple(row)[0]), {})
             if row in rows:
                 self._undo.append((rows, row, rows.pop(row)))
-            self._set(rows, row, None)
+            self._set_with_undo(rows, row, None)
 
     def find(self, row_type: type, *key: object) -> Any:
         return next(
-            (row for row in reversed(self._of(row_type, key[0])) if astuple(row)[: len(key)] == key), None
+            (
+                row
+                for row in reversed(self._list_table_rows(row_type, key[0]))
+                if astuple(row)[: len(key)] == key
+            ),
+            None,
         )
 
     def find_all(self, row_type: type, key: object, *, last: int = -1) -> list[Any]:
-        newest = {astuple(row)[1]: row for row in self._of(row_type, key)}
+        newest = {astuple(row)[1]: row for row in self._list_table_rows(row_type, key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
-        newest = {astuple(row)[:3]: row for row in self._of(DatasetRow)}
+        newest = {astuple(row)[:3]: row for row in self._list_table_rows(DatasetRow)}
         return sorted(
             {row.asset for row in newest.values() if (row.namespace, row.name) == (namespace, name)}
         )
@@ -451,7 +470,7 @@ class MemoryStore:
 
     def save_intent(self, row: IntentRow) -> None:
         with self.open_batch():
-            self._set(self._intents, row.intent, row)
+            self._set_with_undo(self._intents, row.intent, row)
 
     def get_intent(self, intent: bytes) -> IntentRow | None:
         with self._lock:
@@ -467,18 +486,18 @@ class MemoryStore:
         step: str | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[IntentRow]:
-        wanted = normalize_status_filter(status)
+        statuses = normalize_status_filter(status)
         with self._lock:
             self._require_open()
-            found = [
+            matches = [
                 row
                 for row in self._intents.values()
-                if (wanted is None or row.status in wanted)
+                if (statuses is None or row.status in statuses)
                 and dedup in (None, row.dedup)
                 and run in (None, row.run)
                 and step in (None, row.step)
             ]
-        return sorted(found, key=lambda row: (-row.updated, row.intent))[:limit]
+        return sorted(matches, key=lambda row: (-row.updated, row.intent))[:limit]
 
     def count_intents_by_status(self) -> dict[str, int]:
         with self._lock:
@@ -489,12 +508,12 @@ class MemoryStore:
         with self._lock:
             self._require_open()
             ids = [i for kind in ("permit", "refusal") for i in self._kinds.get(kind, ())]
-            held = [self._records[i].header for i in ids]
-        return dict(Counter((each.at // DAY_S, each.kind) for each in held if begin <= each.at < end))
+            headers = [self._records[i].header for i in ids]
+        return dict(Counter((each.at // DAY_S, each.kind) for each in headers if begin <= each.at < end))
 
     def save_run(self, row: RunRow) -> None:
         with self.open_batch():
-            self._set(self._runs, (row.run, row.intent), row)
+            self._set_with_undo(self._runs, (row.run, row.intent), row)
 
     def get_run(self, run: str) -> RunRow | None:
         return next((row for row in self.list_run_rows(run) if not row.intent), None)
@@ -502,14 +521,14 @@ class MemoryStore:
     def list_run_rows(self, run: str) -> list[RunRow]:
         with self._lock:
             self._require_open()
-            found = [row for row in self._runs.values() if row.run == run]
-        return sorted(found, key=lambda row: row.intent)[:QUERY_ROWS_MAX]
+            matches = [row for row in self._runs.values() if row.run == run]
+        return sorted(matches, key=lambda row: row.intent)[:QUERY_ROWS_MAX]
 
     def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
         with self._lock:
             self._require_open()
-            found = [row for row in self._runs.values() if not row.intent and same in (None, row.same)]
-        return sorted(found, key=lambda row: (-row.updated, row.run))[:limit]
+            matches = [row for row in self._runs.values() if not row.intent and same in (None, row.same)]
+        return sorted(matches, key=lambda row: (-row.updated, row.run))[:limit]
 
     def delete_run(self, run: str) -> None:
         with self.open_batch():
@@ -519,10 +538,10 @@ class MemoryStore:
     def advance_head(self, head: Head) -> Head:
         key = (head.asset, head.coalition, head.partition)
         with self.open_batch():
-            held = self._heads.get(key)
-            if held is not None and held.generation >= head.generation:
-                return held
-            self._set(self._heads, key, head)
+            existing = self._heads.get(key)
+            if existing is not None and existing.generation >= head.generation:
+                return existing
+            self._set_with_undo(self._heads, key, head)
         return head
 
     def list_heads(
@@ -530,14 +549,14 @@ class MemoryStore:
     ) -> list[Head]:
         with self._lock:
             self._require_open()
-            found = [
+            matches = [
                 (key, head)
                 for key, head in self._heads.items()
                 if key[0] == asset
                 and coalition in (None, head.coalition)
                 and partition in (None, head.partition)
             ]
-        return [head for _, head in sorted(found, key=lambda pair: pair[0])[: None if limit < 0 else limit]]
+        return [head for _, head in sorted(matches, key=lambda pair: pair[0])[: None if limit < 0 else limit]]
 
     def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         return [head for head in self.list_heads(asset, coalition=coalition) if head.partition in partitions]
@@ -545,51 +564,51 @@ class MemoryStore:
     def list_domain_heads(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
         with self._lock:
             self._require_open()
-            found = [
+            matches = [
                 head
                 for head in self._heads.values()
                 if head.asset.startswith(f"{domain}/") and head.coalition == coalition and head.asset > after
             ]
-        return sorted(found, key=lambda head: (head.asset, head.partition))[:limit]
+        return sorted(matches, key=lambda head: (head.asset, head.partition))[:limit]
 
     def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
         with self.open_batch():
             for row in rows:
                 encode_withheld_values(row)
                 key = (row.intent, row.asset, row.partition, row.obligation, row.column)
-                self._set(self._withheld, key, row)
+                self._set_with_undo(self._withheld, key, row)
 
     def list_withheld(
         self, asset: str | None = None, *, skip: int, limit: int
     ) -> list[tuple[int, WithheldRow]]:
         with self._lock:
             self._require_open()
-            found = [
-                (self._changed(row.intent), row)
+            matches = [
+                (self._get_intent_update_time(row.intent), row)
                 for _, row in sorted(self._withheld.items())
                 if asset in (None, row.asset)
             ]
-        return sorted(found, key=lambda pair: -pair[0])[skip : skip + limit]
+        return sorted(matches, key=lambda pair: -pair[0])[skip : skip + limit]
 
-    def _changed(self, intent: bytes) -> int:
+    def _get_intent_update_time(self, intent: bytes) -> int:
         row = self._intents.get(intent)
         return row.updated if row is not None else 0
 
     def erase_withheld_values(self, before: int) -> None:
         with self.open_batch():
             for key, row in self._withheld.items():
-                if self._changed(row.intent) < before:
-                    self._set(self._withheld, key, dataclasses.replace(row, values=()))
+                if self._get_intent_update_time(row.intent) < before:
+                    self._set_with_undo(self._withheld, key, dataclasses.replace(row, values=()))
 
     def save_observation(self, row: ObservationRow) -> None:
         with self.open_batch():
-            self._set(self._observations, (row.asset, row.reason), row)
+            self._set_with_undo(self._observations, (row.asset, row.reason), row)
 
     def list_observations(self, asset: str | None = None) -> list[ObservationRow]:
         with self._lock:
             self._require_open()
-            found = [row for row in self._observations.values() if asset in (None, row.asset)]
-        return sorted(found, key=lambda row: (-row.updated, row.asset, row.reason))[:OBSERVATIONS_MAX]
+            matches = [row for row in self._observations.values() if asset in (None, row.asset)]
+        return sorted(matches, key=lambda row: (-row.updated, row.asset, row.reason))[:OBSERVATIONS_MAX]
 
     def delete_old_observations(self, before: int) -> None:
         newest = {(row.asset, row.reason) for row in self.list_observations() if row.updated >= before}

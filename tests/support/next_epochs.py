@@ -16,13 +16,23 @@ from comity.protocol.bodies.governance import Commit, Member
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key
+from memory_coalition import (
+    BOARD,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    MemoryOrganization,
+    derive_test_key,
+)
 
 EAST = "clinic-east.example"
 
 
-def successor(
-    world: World, started: int, *, after: SignedRecord | None = None, **changes: Any
+def build_next_epoch(
+    world: MemoryCoalition, started: int, *, after: SignedRecord | None = None, **changes: Any
 ) -> SignedRecord:
     """The epoch after the genesis, or after another, with changes of the genesis' body.
 
@@ -31,68 +41,75 @@ def successor(
     """
     founder = next(iter(world.members))
     genesis = world[founder].holdings.epochs[world.genesis.id]
-    before = after or world.genesis
+    previous = after or world.genesis
     without, signers = changes.pop("without", ()), changes.pop("signers", ())
     members = tuple(member for member in genesis.body.members if member.id not in without)
     if genesis.has_ballots:
         keys = zip(genesis.body.members, genesis.body.ballot_keys, strict=True)
-        changes.setdefault("ballot_keys", tuple(own for member, own in keys if member.id not in without))
+        changes.setdefault(
+            "ballot_keys", tuple(ballot_key for member, ballot_key in keys if member.id not in without)
+        )
     body = msgspec.structs.replace(
-        genesis.body, **{"previous": before.id, "started": started, "members": members, **changes}
+        genesis.body, **{"previous": previous.id, "started": started, "members": members, **changes}
     )
     author = (signers or (NORTH,))[0]
-    record = world[author].owner.create_record("epoch", body, started, number=before.header.number + 1)
+    record = world[author].owner.create_record("epoch", body, started, number=previous.header.number + 1)
     for name in sorted(signers or {*world.members, *(member.id for member in body.members)}):
-        record = add_signature(record, key(name))
+        record = add_signature(record, derive_test_key(name))
     return record
 
 
-def commits(world: World, epoch: SignedRecord, members: Iterable[str], ballot: int = 0) -> list[SignedRecord]:
+def sign_ballot_commits(
+    world: MemoryCoalition, epoch: SignedRecord, members: Iterable[str], ballot: int = 0
+) -> list[SignedRecord]:
     """The commits of these members' nodes for an epoch."""
     successor_body: Any = decode_body(epoch)
     body = Commit(salt=NO_SALT, previous=successor_body.previous, ballot=ballot, epoch=epoch.id)
-    authors = [replace(world[name].node, signer=key(f"{name}/node/n1"), authority=None) for name in members]
+    authors = [
+        replace(world[name].node, signer=derive_test_key(f"{name}/node/n1"), authority=None)
+        for name in members
+    ]
     return [author.create_record("commit", body, START, subject=(epoch.id,)) for author in authors]
 
 
-def after_a_ballot() -> World:
+def build_world_after_ballot() -> MemoryCoalition:
     """Three of four members have signed and committed an epoch. The board was down, and does not know it."""
-    world, three = World(ballots=True), (NORTH, SOUTH, INSTITUTE)
-    epoch = successor(world, START - 1, signers=three, certificate="ballot")
+    world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
+    epoch = build_next_epoch(world, START - 1, signers=three, certificate="ballot")
     for name, organization in world.members.items():
         if name != BOARD:
-            organization.holdings.adopt_epoch(epoch, commits=commits(world, epoch, three))
+            organization.holdings.adopt_epoch(epoch, commits=sign_ballot_commits(world, epoch, three))
     return world
 
 
-def after_two_ballots() -> tuple[Bundle, Roots]:
+def build_bundle_after_two_ballots() -> tuple[Bundle, Roots]:
     """A small bundle of a coalition that two ballots changed. Its target is a record of the newcomer.
 
     The first ballot dismisses the board and admits another clinic. The second names a new key for the south's ballots.
     """
-    world = World(ballots=True)
-    world.members[EAST] = Organization(EAST, world.genesis.id, world.genesis)
-    holdings = world[NORTH].holdings
+    world = MemoryCoalition(ballots=True)
+    world.members[EAST] = MemoryOrganization(EAST, world.genesis.id, world.genesis)
+    record_set = world[NORTH].holdings
     names = sorted((NORTH, SOUTH, INSTITUTE, EAST))
-    members = tuple(Member(name, (key(name).public_key,), (name,)) for name in names)
+    members = tuple(Member(name, (derive_test_key(name).public_key,), (name,)) for name in names)
     nodes = {name: f"{name}/node/n1" for name in names}
     for started, signers, committing in (
         (START - 2_000, (NORTH, SOUTH, INSTITUTE, EAST), (NORTH, SOUTH, INSTITUTE)),
         (START - 1_000, (SOUTH, INSTITUTE, EAST), (SOUTH, INSTITUTE, EAST)),
     ):
-        epoch = successor(
+        epoch = build_next_epoch(
             world,
             started,
-            after=holdings.epoch.verified.record,
+            after=record_set.epoch.verified.record,
             signers=signers,
             certificate="ballot",
             members=members,
-            ballot_keys=tuple(key(nodes[name]).public_key for name in names),
+            ballot_keys=tuple(derive_test_key(nodes[name]).public_key for name in names),
         )
-        holdings.adopt_epoch(epoch, commits=commits(world, epoch, committing, ballot=7))
+        record_set.adopt_epoch(epoch, commits=sign_ballot_commits(world, epoch, committing, ballot=7))
         nodes[SOUTH] = f"{SOUTH}/node/n2"
     target = world[EAST].owner_policy(any_=("standing", START + YEAR))
-    holdings.admit([target])
-    newest = holdings.epoch
+    record_set.admit([target])
+    newest = record_set.epoch
     roots = Roots(newest.coalition, newest.number, newest.id, "test", START)
-    return export_bundle((target.id,), holdings), roots
+    return export_bundle((target.id,), record_set), roots

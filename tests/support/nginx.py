@@ -6,25 +6,25 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from machine_tools import said_by, tool
+from system_tools import require_tool, run_tool
 
-TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+TEMP_PATH_KINDS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 @contextmanager
-def nginx(server: str, place: Path) -> Generator[None]:
+def run_nginx(server: str, place: Path) -> Generator[None]:
     """Run nginx, with all its files in a folder. It listens when the context begins."""
-    program = tool("nginx", "nginx")
-    folders = "\n".join(f"{name}_temp_path {place}/{name};" for name in TEMPORARY)
+    program = require_tool("nginx", "nginx")
+    folders = "\n".join(f"{name}_temp_path {place}/{name};" for name in TEMP_PATH_KINDS)
     config = place / "nginx.conf"
     config.write_text(
         f"user root;\npid {place}/nginx.pid;\nerror_log {place}/error.log;\n"
         f"events {{}}\nhttp {{\n{folders}\n{server}\n}}\n"
     )
-    words = (program, "-p", place, "-c", config, "-e", place / "error.log")
-    said_by(*words, "-t")
-    said_by(*words)
+    command = (program, "-p", place, "-c", config, "-e", place / "error.log")
+    run_tool(*command, "-t")
+    run_tool(*command)
     try:
         yield
     finally:
-        said_by(*words, "-s", "stop")
+        run_tool(*command, "-s", "stop")

@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from comity_process import DEVNULL, PIPE, ComityProcess
-from command_line import comity
-from houses import environment, short_folder
-from studies import Member, Studies
+from command_line import run_comity
+from in_process_nodes import build_clean_environment, create_short_temp_dir
+from study_coalitions import StudyHarness, StudyMember
 
 
 @dataclass
-class ProcessMember(Member):
+class ProcessMember(StudyMember):
     """A member whose `stop` kills its node."""
 
     network: str | None = None
@@ -22,7 +22,7 @@ class ProcessMember(Member):
     pid: int = 0
 
 
-class ProcessStudies(Studies):
+class ProcessStudyHarness(StudyHarness):
     def __init__(self, place: Path, stack: ExitStack) -> None:
         self.place, self._stack = place, stack
 
@@ -30,15 +30,23 @@ class ProcessStudies(Studies):
         """Make a home with these options of `comity node init`. Without any, the node only dials out."""
         member = ProcessMember(name, self.place / name.partition(".")[0], None, network, variables)
         options = options or ("--address", "none")
-        comity("node", "init", "--member", name, "--purpose", "study", *options, member.home)
+        run_comity("node", "init", "--member", name, "--purpose", "study", *options, member.home)
         return member
 
     def start(self, member: ProcessMember) -> None:
         log = member.home.with_suffix(".log")
-        direct = {name: value for name, value in environment().items() if not name.lower().endswith("_proxy")}
-        words = ["node", "start", "--home", str(member.home), "--log-file", str(log)]
+        env_without_proxies = {
+            name: value
+            for name, value in build_clean_environment().items()
+            if not name.lower().endswith("_proxy")
+        }
+        arguments = ["node", "start", "--home", str(member.home), "--log-file", str(log)]
         process = ComityProcess(
-            words, direct | member.variables, stdin=DEVNULL, stdout=PIPE, network=member.network
+            arguments,
+            env_without_proxies | member.variables,
+            stdin=DEVNULL,
+            stdout=PIPE,
+            network=member.network,
         )
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
@@ -53,6 +61,6 @@ class ProcessStudies(Studies):
 
 
 @contextmanager
-def process_studies() -> Generator[ProcessStudies]:
-    with short_folder() as place, ExitStack() as stack:
-        yield ProcessStudies(place, stack)
+def run_process_studies() -> Generator[ProcessStudyHarness]:
+    with create_short_temp_dir() as place, ExitStack() as stack:
+        yield ProcessStudyHarness(place, stack)

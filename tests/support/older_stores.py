@@ -12,7 +12,7 @@ from comity.node.store.tables import iter_schema_statements
 from comity.protocol.bodies.control_changes import compute_control_subject
 
 
-def make_older(store: Path, schema: int) -> None:
+def downgrade_store(store: Path, schema: int) -> None:
     """Remove the tables that an older schema lacks from a closed store, and the beginnings of its logs."""
     with closing(sqlite3.connect(store)) as connection, connection:
         begins = "FROM subjects WHERE subject = ?", (compute_control_subject("log_begins"),)
@@ -31,15 +31,15 @@ def make_older(store: Path, schema: int) -> None:
         connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (str(schema),))
 
 
-def sql(store: Path, statement: str, *values: object) -> list[Any]:
+def execute_sql(store: Path, statement: str, *values: object) -> list[Any]:
     with closing(sqlite3.connect(store)) as connection, connection:
         return connection.execute(statement, values).fetchall()
 
 
-def no_cursors(store: Path) -> list[Any]:
+def find_non_feed_cursor_rows(store: Path) -> list[Any]:
     """The rows of `cursors` that are not a position in the feed of a node."""
     return [
         (peer, incarnation)
-        for peer, incarnation in sql(store, "SELECT peer, incarnation FROM cursors")
+        for peer, incarnation in execute_sql(store, "SELECT peer, incarnation FROM cursors")
         if not re.fullmatch(r"spiffe://\S+/node/\S+( \d+)?", peer) or len(incarnation) != 16
     ]

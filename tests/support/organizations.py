@@ -26,13 +26,13 @@ from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
-from command_line import comity
-from houses import environment, short_folder
-from ports import free_ports
-from world import FOUR
+from command_line import run_comity
+from in_process_nodes import build_clean_environment, create_short_temp_dir
+from memory_coalition import FOUR_MEMBERS
+from ports import find_free_ports
 
-READY_S = 60.0
-END_S = 20.0
+READY_TIMEOUT_S = 60.0
+EXIT_TIMEOUT_S = 20.0
 DIGEST = sha256(b"code").hex()
 CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 POLICY = """
@@ -67,7 +67,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { con
 
 
 @dataclass
-class Organization:
+class OrganizationProcess:
     """One member: its home and, while it runs, its node's process."""
 
     member: str
@@ -79,14 +79,14 @@ class Organization:
         self.log = self.home.parent / f"{self.home.name}.log"
 
     def start(self) -> None:
-        words = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
-        self.process = ComityProcess(words, environment(), stdout=PIPE, alone=True)
+        arguments = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
+        self.process = ComityProcess(arguments, build_clean_environment(), stdout=PIPE, alone=True)
 
-    def ready(self) -> Any:
+    def wait_until_ready(self) -> Any:
         """The line that a node prints when it answers."""
         assert self.process is not None
         assert self.process.stdout is not None
-        assert select.select([self.process.stdout], [], [], READY_S)[0], f"{self.member} says nothing"
+        assert select.select([self.process.stdout], [], [], READY_TIMEOUT_S)[0], f"{self.member} says nothing"
         line = self.process.stdout.readline()
         assert line, (self.process.wait(), self.log.read_text())
         return json.loads(line)
@@ -96,17 +96,17 @@ class Organization:
             return 0
         if self.process.poll() is None:
             os.killpg(self.process.pid, number)
-        status = self.process.wait(END_S)
+        status = self.process.wait(EXIT_TIMEOUT_S)
         if self.process.stdout is not None:
             self.process.stdout.close()
         self.process = None
         return status
 
-    def comity(self, *words: str | Path, status: int = 0) -> Any:
-        return comity(*words, "--home", self.home, "--json", status=status).json
+    def run_command(self, *words: str | Path, status: int = 0) -> Any:
+        return run_comity(*words, "--home", self.home, "--json", status=status).json
 
-    def step(self, output: str, *inputs: str, wait_s: float = 10.0) -> StepResponse:
-        form = StepRequest(
+    def submit_step(self, output: str, *inputs: str, wait_s: float = 10.0) -> StepResponse:
+        request = StepRequest(
             orchestrator="dagster",
             run=f"run-{output}",
             step=output,
@@ -118,29 +118,34 @@ class Organization:
             context=CONTEXT,
             wait_s=wait_s,
         )
-        return NodeClient.from_directory(self.home).submit_step(form)
+        return NodeClient.from_directory(self.home).submit_step(request)
 
-    def make(self, answer: StepResponse, subjects: SubjectSet | None = None) -> None:
+    def materialize_output(self, answer: StepResponse, subjects: SubjectSet | None = None) -> None:
         (output,) = answer.outputs
         client = NodeClient.from_directory(self.home)
         started = client.start_output(StartRequest(answer.intent, output.asset))
         content = output.asset.encode()
         index = upload_subject_index(client, started.start, "", subjects) if subjects is not None else ""
-        described = sha256(content).hex(), len(content), "text/csv"
+        content_fields = sha256(content).hex(), len(content), "text/csv"
         client.record_materialization(
-            MaterializationRequest(answer.intent, started.start, output.asset, *described, subjects=index)
+            MaterializationRequest(
+                answer.intent, started.start, output.asset, *content_fields, subjects=index
+            )
         )
 
 
 @contextlib.contextmanager
-def founded_organizations(
-    *, gossip: bool = True, kind: type[Organization] = Organization, names: Sequence[str] = FOUR
-) -> Generator[dict[str, Organization]]:
+def run_organizations(
+    *,
+    gossip: bool = True,
+    kind: type[OrganizationProcess] = OrganizationProcess,
+    names: Sequence[str] = FOUR_MEMBERS,
+) -> Generator[dict[str, OrganizationProcess]]:
     """A coalition of these organizations, founded by the commands, with their nodes running."""
-    with short_folder() as place, contextlib.ExitStack() as stack:
+    with create_short_temp_dir() as place, contextlib.ExitStack() as stack:
         members = {member: kind(member, place / member.partition(".")[0]) for member in names}
-        for organization, port in zip(members.values(), free_ports(len(names)), strict=True):
-            comity(
+        for organization, port in zip(members.values(), find_free_ports(len(names)), strict=True):
+            run_comity(
                 "node",
                 "init",
                 "--member",
@@ -154,21 +159,21 @@ def founded_organizations(
             assert "gossip = true" in text
             settings.write_text(text if gossip else text.replace("gossip = true", "gossip = false"))
             stack.callback(organization.kill)
-        comity("policy", "template", place / "site")
+        run_comity("policy", "template", place / "site")
         (place / "site/policy.toml").write_text(POLICY)
         (place / "site/policy.cedar").write_text(RULES)
         file = place / "coalition.toml"
         drafter, *others = members.values()
         cards = [word for each in members.values() for word in ("--card", each.home / "card.toml")]
-        comity(
+        run_comity(
             *("coalition", "new", "--name", "study", "--home", drafter.home, "--out", file, *cards),
             *("--taxonomy", place / "site/taxonomy.toml", "--policy", place / "site/policy.toml"),
         )
         for organization in others:
-            comity("coalition", "sign", file, "--home", organization.home)
+            run_comity("coalition", "sign", file, "--home", organization.home)
         for organization in members.values():
-            comity("coalition", "join", file, "--home", organization.home)
+            run_comity("coalition", "join", file, "--home", organization.home)
             organization.start()
         for organization in members.values():
-            assert organization.ready()["ready"] is True
+            assert organization.wait_until_ready()["ready"] is True
         yield members

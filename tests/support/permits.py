@@ -8,7 +8,7 @@ from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 
 
-def permit_of(
+def build_permitted_output(
     asset: str, columns: Iterable[str], obligations: Iterable[CodedReason], values: PermitValues | None = None
 ) -> PermittedOutput:
     """A permit for some columns, or for all if none is named."""

@@ -37,29 +37,29 @@ VISITS = TableTerms(
 )
 
 
-def made_up_visits(seed: int, patients: int, rows: int) -> Any:
+def generate_visits(seed: int, patients: int, rows: int) -> Any:
     """Visits from 2020 to January 2025, with rare diagnoses and missing values."""
     random = np.random.default_rng(seed)
     patient = np.concatenate([np.arange(patients), random.integers(patients, size=rows - patients)])
 
-    def skewed(prefix: str, kinds: int) -> Any:
+    def sample_skewed_labels(prefix: str, kinds: int) -> Any:
         weights = 1 / np.arange(1, kinds + 1) ** 1.2
         names = pa.array([f"{prefix}{kind + 1:02}" for kind in range(kinds)])
         return names.take(random.choice(kinds, rows, p=weights / weights.sum()))
 
-    def of_patients(values: Any, missing: float) -> Any:
+    def expand_to_visits(values: Any, missing: float) -> Any:
         return pa.array(values, mask=random.random(patients) < missing).take(patient)
 
     return pa.table(
         {
             "patient_id": patient,
-            "ward": skewed("W", 8),
-            "sex": of_patients(random.choice(["female", "male"], patients), 0.0004),
-            "smoker": of_patients(random.choice(["never", "former", "current"], patients), 0.1),
-            "diagnosis": skewed("D", 40),
+            "ward": sample_skewed_labels("W", 8),
+            "sex": expand_to_visits(random.choice(["female", "male"], patients), 0.0004),
+            "smoker": expand_to_visits(random.choice(["never", "former", "current"], patients), 0.1),
+            "diagnosis": sample_skewed_labels("D", 40),
             "admitted": np.datetime64("2020-01-01") + random.integers(1858, size=rows),
             "died": random.random(rows) < 0.03,
-            "age": of_patients(random.normal(58, 17, patients).clip(0, 104).astype(int), 0.002),
+            "age": expand_to_visits(random.normal(58, 17, patients).clip(0, 104).astype(int), 0.002),
             "days": random.geometric(0.18, rows),
             "bmi": pa.array(random.normal(27, 4, rows).round(1), mask=random.random(rows) < 0.15),
             "cost": pa.array(random.lognormal(7, 1, rows).round(2), mask=random.random(rows) < 0.01),
@@ -96,7 +96,7 @@ class Site:
             source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone, cut=cut
         )
 
-    def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> ResponseDraft:
+    def draft_response(self, sql: str, *, let_go: bool = False, lost: bool = False) -> ResponseDraft:
         terms = self.table.terms
         plan = compile_pooled_query(sql, [terms]).plan
         draft = draft_response(
@@ -105,20 +105,20 @@ class Site:
         require_poolable_response(terms, plan, decode_site_response(msgspec.json.encode(draft.response)))
         return draft
 
-    def answer(self, sql: str, **options: bool) -> SiteResponse:
-        draft = self.draft(sql, **options)
+    def respond_to_query(self, sql: str, **options: bool) -> SiteResponse:
+        draft = self.draft_response(sql, **options)
         self.asked += 1
         self.memory.save_draft(str(self.asked), draft.entry)
         assert self.memory.commit_draft(str(self.asked))
         return draft.response
 
-    def ask(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
+    def query_cells(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
         """The cells of an answer as texts, row by row."""
         clauses = f"{where and 'WHERE'} {where} {by and 'GROUP BY'} {by}"
-        answer = self.answer(
+        answer = self.respond_to_query(
             f"SELECT {by and f'{by},'} {figures} FROM {self.table.terms.name} {clauses}", **options
         )
-        return [cell_text(cell) for row in answer.rows for cell in row.cells]
+        return [format_cell(cell) for row in answer.rows for cell in row.cells]
 
 
 @contextlib.contextmanager
@@ -130,9 +130,9 @@ def open_site(path: Path) -> Generator[Site]:
         site.memory.close()
 
 
-def cell_text(cell: Cell) -> str:
+def format_cell(cell: Cell) -> str:
     if isinstance(cell, Count):
         return cell.low if cell.low == cell.high else f"{cell.low} to {cell.high}"
     if isinstance(cell, Bins):
-        return " ".join(f"{last}:{cell_text(count)}" for last, count in cell.runs)
+        return " ".join(f"{last}:{format_cell(count)}" for last, count in cell.runs)
     return f"{cell.total}/{cell.values}" if isinstance(cell, Sum) else cell.cause

@@ -12,14 +12,17 @@ PORTS = range(10_000, 14_000)
 """Below the ports that Comity chooses, and those that the system assigns to any program at any time."""
 
 _worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_own = PORTS[_worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+_worker_ports = PORTS[_worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
 # Another run of the tests on this machine most likely begins elsewhere.
-_numbers = itertools.count(secrets.randbelow(len(_own)))
+_numbers = itertools.count(secrets.randbelow(len(_worker_ports)))
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """Ports that nobody listens on at this moment. No other worker gets them, and no call that follows soon."""
-    tried = (_own[number % len(_own)] for number in itertools.islice(_numbers, len(_own)))
+    tried = (
+        _worker_ports[number % len(_worker_ports)]
+        for number in itertools.islice(_numbers, len(_worker_ports))
+    )
     ports = list(
         itertools.islice((port for port in tried if not find_bind_problem("127.0.0.1", port)), count)
     )

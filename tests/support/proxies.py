@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
+PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 
 
 @dataclass
@@ -34,7 +34,7 @@ class Proxy:
 
 
 @contextmanager
-def proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
+def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
     """A proxy that knows some `host:port`, each by the port of a server on loopback.
 
     Args:
@@ -45,38 +45,38 @@ def proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             """Say nothing."""
 
-        def _server(self, place: str) -> socket.socket | None:
-            mine.asked.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
+        def _connect_upstream(self, place: str) -> socket.socket | None:
+            proxy_state.asked.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
             if refuses or place not in places:
                 self.send_error(refuses or 502)
                 return None
             return socket.create_connection(("127.0.0.1", places[place]))
 
         def do_CONNECT(self) -> None:
-            behind = self._server(self.path)
-            if behind is not None:
+            upstream = self._connect_upstream(self.path)
+            if upstream is not None:
                 self.send_response(200)
                 self.end_headers()
-                pass_on(self.connection, behind)
+                relay_bytes(self.connection, upstream)
             self.close_connection = True
 
         def do_POST(self) -> None:
             place, _, path = self.path.removeprefix("http://").partition("/")
-            behind = self._server(place)
-            if behind is not None:
+            upstream = self._connect_upstream(place)
+            if upstream is not None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 head = f"POST /{path} HTTP/1.0\r\n{self.headers.as_string()}".replace("\n", "\r\n")
-                behind.sendall(head.replace("\r\r\n", "\r\n").encode() + body)
-                pass_on(self.connection, behind)
+                upstream.sendall(head.replace("\r\r\n", "\r\n").encode() + body)
+                relay_bytes(self.connection, upstream)
             self.close_connection = True
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    mine = Proxy(f"http://user:p%40ss@127.0.0.1:{server.server_port}")
-    with serving(server):
-        yield mine
+    proxy_state = Proxy(f"http://user:p%40ss@127.0.0.1:{server.server_port}")
+    with serve_in_thread(server):
+        yield proxy_state
 
 
-def pass_on(one: socket.socket, other: socket.socket) -> None:
+def relay_bytes(one: socket.socket, other: socket.socket) -> None:
     """Pass bytes on in both directions until one side ends."""
     with other, contextlib.suppress(OSError):
         while True:
@@ -88,7 +88,7 @@ def pass_on(one: socket.socket, other: socket.socket) -> None:
 
 
 @contextmanager
-def serving(server: ThreadingHTTPServer) -> Iterator[None]:
+def serve_in_thread(server: ThreadingHTTPServer) -> Iterator[None]:
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
     thread.start()
     try:
@@ -100,38 +100,38 @@ def serving(server: ThreadingHTTPServer) -> Iterator[None]:
 
 
 @contextmanager
-def through(url: str = "", **more: str) -> Generator[None]:
+def use_proxy_environment(url: str = "", **more: str) -> Generator[None]:
     """An environment that names one proxy for everything, in which no name is looked up but those of loopback."""
-    look_up = socket.getaddrinfo
+    getaddrinfo = socket.getaddrinfo
 
-    def only_here(host: Any, *args: Any, **options: Any) -> Any:
+    def resolve_loopback_only(host: Any, *args: Any, **options: Any) -> Any:
         assert host in ("127.0.0.1", "::1", "localhost"), f"{host} would be contacted"
-        return look_up(host, *args, **options)
+        return getaddrinfo(host, *args, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        for name in VARIABLES:
+        for name in PROXY_VARIABLES:
             patch.delenv(name, raising=False)
             patch.delenv(name.upper(), raising=False)
-        patch.setattr(socket, "getaddrinfo", only_here)
+        patch.setattr(socket, "getaddrinfo", resolve_loopback_only)
         for name, value in {"HTTPS_PROXY": url, "HTTP_PROXY": url, **more}.items():
             patch.setenv(name, value)
         yield
 
 
-def secure(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
+def enable_tls(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
     """Let a server speak TLS, with a certificate for these names and addresses. Returns the file to trust."""
-    file = certificate_for(place, *names)
+    file = write_self_signed_certificate(place, *names)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     return file
 
 
-def certificate_for(place: Path, *names: str, critical: bool = True) -> Path:
+def write_self_signed_certificate(place: Path, *names: str, critical: bool = True) -> Path:
     """A file with a key, and a certificate that it has signed for these names and addresses."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
-    listed: list[x509.GeneralName] = [
+    alt_names: list[x509.GeneralName] = [
         x509.IPAddress(ipaddress.ip_address(each)) if ":" in each else x509.DNSName(each) for each in names
     ]
     now = datetime.now(UTC)
@@ -143,7 +143,7 @@ def certificate_for(place: Path, *names: str, critical: bool = True) -> Path:
         .serial_number(1)
         .not_valid_before(now - timedelta(days=1))
         .not_valid_after(now + timedelta(days=1))
-        .add_extension(x509.SubjectAlternativeName(listed), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=critical)
         .sign(key, hashes.SHA256())
     )

@@ -8,9 +8,9 @@ import subprocess
 from typing import IO, Any
 
 from comity_process import PIPE, ComityProcess
-from terminal import COMMAND_S, Terminal, _environment
+from terminal import COMMAND_TIMEOUT_S, Terminal, _build_terminal_environment
 
-_PLAIN = re.compile(r"""comity (?:[\w ./:=,@-]|'[^']*'|"[^"$`\\]*")*""")
+_SIMPLE_COMITY_COMMAND = re.compile(r"""comity (?:[\w ./:=,@-]|'[^']*'|"[^"$`\\]*")*""")
 """A command that means the same without a shell."""
 
 
@@ -18,22 +18,22 @@ class QuickTerminal(Terminal):
     """For pages with many commands. Other programs run as in any terminal."""
 
     def _run(self, command: str) -> tuple[int, str]:
-        if not _PLAIN.fullmatch(command):
+        if not _SIMPLE_COMITY_COMMAND.fullmatch(command):
             return super()._run(command)
-        with self._comity(command, stdout=PIPE, stderr=PIPE) as process:
-            said = process.communicate(timeout=COMMAND_S)
-            return process.wait(), "".join(said)
+        with self._fork_comity(command, stdout=PIPE, stderr=PIPE) as process:
+            output = process.communicate(timeout=COMMAND_TIMEOUT_S)
+            return process.wait(), "".join(output)
 
-    def _begin(self, command: str, log: IO[str]) -> Any:
-        if not _PLAIN.fullmatch(command):
-            return super()._begin(command, log)
-        return self._comity(command, stdout=PIPE, stderr=log.fileno(), alone=True)
+    def _spawn(self, command: str, log: IO[str]) -> Any:
+        if not _SIMPLE_COMITY_COMMAND.fullmatch(command):
+            return super()._spawn(command, log)
+        return self._fork_comity(command, stdout=PIPE, stderr=log.fileno(), alone=True)
 
-    def _comity(self, command: str, **streams: Any) -> ComityProcess:
+    def _fork_comity(self, command: str, **streams: Any) -> ComityProcess:
         exported = subprocess.run(
-            self._shell("env -0"),
+            self._build_shell_command("env -0"),
             cwd=self.folder,
-            env=_environment(),
+            env=_build_terminal_environment(),
             capture_output=True,
             text=True,
             check=True,

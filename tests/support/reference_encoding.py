@@ -11,67 +11,69 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-Spelling = Callable[[], bytes]
+Encoding = Callable[[], bytes]
 
 
-def reference_encode(value: Any) -> bytes:
+def encode_with_reference(value: Any) -> bytes:
     """The one canonical spelling."""
-    return b"".join(node[0]() for node in nodes(value))
+    return b"".join(node[0]() for node in list_token_encodings(value))
 
 
-def nodes(value: Any) -> list[list[Spelling]]:
+def list_token_encodings(value: Any) -> list[list[Encoding]]:
     """The parts that a value is written as, in order; of each its spellings, the canonical one first."""
     if isinstance(value, dict):
         items = sorted(value.items(), key=lambda item: item[0].encode())
-        parts = [_heads(len(items), (0x80, 16), (0xDE, ">H"), (0xDF, ">I"))]
+        parts = [_list_header_encodings(len(items), (0x80, 16), (0xDE, ">H"), (0xDF, ">I"))]
         for key, item in items:
-            parts += [*nodes(key), *nodes(item)]
+            parts += [*list_token_encodings(key), *list_token_encodings(item)]
         return parts
     if isinstance(value, (list, tuple)):
-        parts = [_heads(len(value), (0x90, 16), (0xDC, ">H"), (0xDD, ">I"))]
+        parts = [_list_header_encodings(len(value), (0x90, 16), (0xDC, ">H"), (0xDD, ">I"))]
         for item in value:
-            parts += nodes(item)
+            parts += list_token_encodings(item)
         return parts
-    return [_scalars(value)]
+    return [_list_scalar_encodings(value)]
 
 
-def _scalars(value: Any) -> list[Spelling]:
+def _list_scalar_encodings(value: Any) -> list[Encoding]:
     if isinstance(value, bool):
         return [lambda: b"\xc3" if value else b"\xc2"]
     if isinstance(value, int):
-        return _integers(value)
+        return _list_integer_encodings(value)
     if isinstance(value, str):
         data = value.encode()
-        heads = _heads(len(data), (0xA0, 32), (0xD9, ">B"), (0xDA, ">H"), (0xDB, ">I"))
-        return [partial(_follow, head, data) for head in heads]
+        headers = _list_header_encodings(len(data), (0xA0, 32), (0xD9, ">B"), (0xDA, ">H"), (0xDB, ">I"))
+        return [partial(_encode_with_header, head, data) for head in headers]
     if isinstance(value, bytes):
-        heads = _heads(len(value), None, (0xC4, ">B"), (0xC5, ">H"), (0xC6, ">I"))
-        return [partial(_follow, head, value) for head in heads]
+        headers = _list_header_encodings(len(value), None, (0xC4, ">B"), (0xC5, ">H"), (0xC6, ">I"))
+        return [partial(_encode_with_header, head, value) for head in headers]
     raise TypeError(type(value).__name__)
 
 
-def _follow(head: Spelling, data: bytes) -> bytes:
+def _encode_with_header(head: Encoding, data: bytes) -> bytes:
     return head() + data
 
 
-def _tagged(tag: int, form: str, number: int) -> bytes:
+def _pack_tagged_number(tag: int, form: str, number: int) -> bytes:
     return bytes([tag]) + struct.pack(form, number)
 
 
-def _heads(length: int, fixed: tuple[int, int] | None, *wide: tuple[int, str]) -> list[Spelling]:
-    found: list[Spelling] = []
+def _list_header_encodings(
+    length: int, fixed: tuple[int, int] | None, *wide: tuple[int, str]
+) -> list[Encoding]:
+    encodings: list[Encoding] = []
     if fixed is not None and length < fixed[1]:
-        found.append(lambda: bytes([fixed[0] | length]))
+        encodings.append(lambda: bytes([fixed[0] | length]))
     for tag, form in wide:
         if length < 1 << (8 * struct.calcsize(form)):
-            found.append(partial(_tagged, tag, form, length))
-    return found
+            encodings.append(partial(_pack_tagged_number, tag, form, length))
+    return encodings
 
 
-def _integers(value: int) -> list[Spelling]:
-    found: list[Spelling] = []
+def _list_integer_encodings(value: int) -> list[Encoding]:
+    encodings: list[Encoding] = []
     if -32 <= value < 128:
-        found.append(lambda: struct.pack("b", value))
+        encodings.append(lambda: struct.pack("b", value))
     unsigned = [(0xCC, ">B"), (0xCD, ">H"), (0xCE, ">I"), (0xCF, ">Q")]
     signed = [(0xD0, ">b"), (0xD1, ">h"), (0xD2, ">i"), (0xD3, ">q")]
     for tag, form in [*unsigned, *signed] if value >= 0 else signed:
@@ -79,15 +81,15 @@ def _integers(value: int) -> list[Spelling]:
             data = bytes([tag]) + struct.pack(form, value)
         except struct.error:
             continue
-        found.append(partial(bytes, data))
-    return found
+        encodings.append(partial(bytes, data))
+    return encodings
 
 
-def misspellings(value: Any) -> list[tuple[int, int]]:
+def list_noncanonical_variants(value: Any) -> list[tuple[int, int]]:
     """Where a value can be written in another way: part and spelling."""
-    return [(i, j) for i, part in enumerate(nodes(value)) for j in range(1, len(part))]
+    return [(i, j) for i, part in enumerate(list_token_encodings(value)) for j in range(1, len(part))]
 
 
-def misspell(value: Any, part: int, spelling: int) -> bytes:
-    parts: Sequence[list[Spelling]] = nodes(value)
+def encode_noncanonical_variant(value: Any, part: int, spelling: int) -> bytes:
+    parts: Sequence[list[Encoding]] = list_token_encodings(value)
     return b"".join(p[spelling if i == part else 0]() for i, p in enumerate(parts))

@@ -18,7 +18,7 @@ import dagster as dg
 
 
 @contextmanager
-def environment(changes: Mapping[str, str]) -> Any:
+def override_environment(changes: Mapping[str, str]) -> Any:
     """Variables of this process, until the end of the block."""
     before = dict(os.environ)
     os.environ.update(changes)
@@ -34,7 +34,7 @@ class Pipeline:
 
     def __init__(self, definitions: Path, study: Path, home: str = "clinic", **variables: str) -> None:
         self.environment = {"STUDY": str(study), "COMITY_HOME": str(study / home), **variables}
-        with environment(self.environment):
+        with override_environment(self.environment):
             self.names = runpy.run_path(str(definitions))
 
     def run(
@@ -42,7 +42,7 @@ class Pipeline:
     ) -> dg.ExecuteInProcessResult:
         """Materialize assets by their names, and do not raise if a step fails."""
         definitions: dg.Definitions = self.names["defs"]
-        with environment(self.environment):
+        with override_environment(self.environment):
             return dg.materialize(
                 list(definitions.assets or ()),
                 selection=dg.AssetSelection.assets(*assets),
@@ -53,7 +53,7 @@ class Pipeline:
             )
 
 
-def post(home: Path, route: str, form: Any) -> Any:
+def post_to_local_api(home: Path, route: str, form: Any) -> Any:
     """Call the local API of a node with JSON, as a program in any language does."""
     token = (home / "tokens" / "bridge").read_text().strip()
     connection = http.client.HTTPConnection("node", timeout=60)
@@ -78,7 +78,7 @@ class Agent:
         )
         self.asked = 0
         client = {"name": "test", "version": "1"}
-        self._ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
+        self._send_request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self._send(method="notifications/initialized")
 
     def __enter__(self):
@@ -88,9 +88,9 @@ class Agent:
         self.server.communicate(timeout=60)
 
     def call(self, tool, **arguments):
-        return self._ask("tools/call", name=tool, arguments=arguments)["structuredContent"]
+        return self._send_request("tools/call", name=tool, arguments=arguments)["structuredContent"]
 
-    def _ask(self, method, **params):
+    def _send_request(self, method, **params):
         self.asked += 1
         self._send(id=self.asked, method=method, params=params)
         return next(each for each in map(json.loads, self.server.stdout) if each.get("id") == self.asked)[

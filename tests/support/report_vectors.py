@@ -11,19 +11,19 @@ import msgspec
 import trio
 from structlog.testing import capture_logs
 
-from audited import month, rows_of, sign_again, signed_again
+from audit_scenario import read_decision_rows, resign_report, run_audit_scenario, tamper_and_resign_report
 from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
-from command_line import comity
-from houses import short_folder
-from stopped_clinic import OUTSIDE, REFUSAL, UNSIGN
-from studies import eventually
-from two_days import two_days
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, REFUSAL_FILTER
+from study_coalitions import wait_until_truthy
+from two_day_reports import create_two_day_reports
 
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors"
-OF_FORMS = {5: VECTORS / "reports", 6: VECTORS / "reports-6", 7: VECTORS / "reports-7"}
+VECTORS_BY_FORMAT = {5: VECTORS / "reports", 6: VECTORS / "reports-6", 7: VECTORS / "reports-7"}
 
 
 def list_phrases(form: int) -> list[str]:
@@ -42,16 +42,16 @@ def list_wording(form: int) -> list[str]:
     return sorted([*list_phrases(form), *digests])
 
 
-def result_of(folder, vector):
+def verify_vector(folder, vector):
     """The facts that every verifier has to find."""
-    words = ["--after", folder / vector["after"]] if "after" in vector else []
-    words += ["--witness", vector["witness"]] if "witness" in vector else []
-    run = comity(
+    args = ["--after", folder / vector["after"]] if "after" in vector else []
+    args += ["--witness", vector["witness"]] if "witness" in vector else []
+    run = run_comity(
         "verify",
         folder / vector["report"],
         "--fingerprint",
         vector["fingerprint"],
-        *words,
+        *args,
         "--json",
         status=None,
     )
@@ -62,12 +62,12 @@ def result_of(folder, vector):
     return {"status": 0, **facts, **headline, "unwitnessed": run.json["log"]["unwitnessed"]}
 
 
-def _of_two_days(place):
-    with two_days(place, versions=3) as days:
+def _generate_two_day_reports(place):
+    with create_two_day_reports(place, versions=3) as days:
         node, short = days.clinic, days.short
 
-        def edited(*edit, with_page=True):
-            return sign_again(signed_again(short, node, *edit), node, with_page=with_page)
+        def edit_and_sign_report(*edit, with_page=True):
+            return resign_report(tamper_and_resign_report(short, node, *edit), node, with_page=with_page)
 
         yield "earlier", "the first day", days.earlier, {}
         yield "short", "the second day", short, {"after": "earlier.zip"}
@@ -76,82 +76,102 @@ def _of_two_days(place):
         yield (
             "page",
             "a sentence of the page",
-            edited("report.html", "was refused", "was welcome", with_page=False),
+            edit_and_sign_report("report.html", "was refused", "was welcome", with_page=False),
             {},
         )
         yield (
             "table",
             "a cell of the CSV",
-            edited("decisions.csv", '"refuse"', '"execute"', with_page=False),
+            edit_and_sign_report("decisions.csv", '"refuse"', '"execute"', with_page=False),
             {},
         )
-        yield "row", "an outcome in all files", edited("decisions.jsonl", '"refuse"', '"execute"'), {}
-        (row,) = (row for row in rows_of(short) if row["outcome"] == "refuse")
+        yield (
+            "row",
+            "an outcome in all files",
+            edit_and_sign_report("decisions.jsonl", '"refuse"', '"execute"'),
+            {},
+        )
+        (row,) = (row for row in read_decision_rows(short) if row["outcome"] == "refuse")
         unproved = load_wording(CURRENT_FORMAT)("own.unproved")
-        line, lie = (
+        line, false_line = (
             msgspec.json.encode(row | more).decode() + "\n"
             for more in ({}, {"outcome": "execute", "bundle": "", "own_word": unproved})
         )
-        yield "hidden", "a refusal is left out of all files", edited("decisions.jsonl", line, ""), {}
-        yield "unproved", "a false row names no bundle", edited("decisions.jsonl", line, lie), {}
+        yield (
+            "hidden",
+            "a refusal is left out of all files",
+            edit_and_sign_report("decisions.jsonl", line, ""),
+            {},
+        )
+        yield (
+            "unproved",
+            "a false row names no bundle",
+            edit_and_sign_report("decisions.jsonl", line, false_line),
+            {},
+        )
         (rules,) = short.glob("policies/*.cedar")
-        yield "policy", "a rule", edited(f"policies/{rules.name}", "forbid", "permit"), {}
+        yield "policy", "a rule", edit_and_sign_report(f"policies/{rules.name}", "forbid", "permit"), {}
         ((subtree, *_),) = json.loads((short / "statement.json").read_text())["log"]["subtrees"].values()
-        yield "subtree", "the root of a subtree", edited("statement.json", subtree[2], "0" * 64), {}
+        yield (
+            "subtree",
+            "the root of a subtree",
+            edit_and_sign_report("statement.json", subtree[2], "0" * 64),
+            {},
+        )
         yield (
             "form",
             "the statement claims the form before",
-            signed_again(
+            tamper_and_resign_report(
                 days.whole, node, "statement.json", f'"v": {CURRENT_FORMAT}', f'"v": {CURRENT_FORMAT - 1}'
             ),
             {},
         )
         period = ("--since", days.since)
         stopped = int(time.time())
-        eventually(lambda: int(time.time()) > stopped)
+        wait_until_truthy(lambda: int(time.time()) > stopped)
         yield "stale", "the period ends after the last cosignature", node.audit(*period)[0], {}
         yield (
             "deleted",
             "the store lacks a refusal",
-            node.copy(place, f"DELETE FROM records WHERE {REFUSAL}").audit(*period, status=1)[0],
+            node.copy(place, f"DELETE FROM records WHERE {REFUSAL_FILTER}").audit(*period, status=1)[0],
             {},
         )
-        alone = node.copy(place, UNSIGN)
-        comity("observe", "start", "plain/b", "--home", alone.home.path)
+        alone = node.copy(place, DELETE_CHECKPOINTS_SQL)
+        run_comity("observe", "start", "plain/b", "--home", alone.home.path)
         alone.run()
-        alone.cosigned(int(time.time()) + 20)
+        alone.add_cosignature(int(time.time()) + 20)
         outside = alone.audit(*period)[0]
         yield "outside", "audit mode, and only an outside key has cosigned", outside, {}
-        yield "outside", "the reader names that key", outside, {"witness": str(OUTSIDE)}
+        yield "outside", "the reader names that key", outside, {"witness": str(EXTERNAL_WITNESS)}
 
 
-def _of_month(place):
-    async def work():
-        async with month(place) as m:
-            return (await m.audit("--names", "--template", "gdpr-30"))[0], (
-                await m.audit("--outcome", "refuse")
+def _generate_month_reports(place):
+    async def create_reports():
+        async with run_audit_scenario(place) as m:
+            return (await m.generate_report("--names", "--template", "gdpr-30"))[0], (
+                await m.generate_report("--outcome", "refuse")
             )[0]
 
-    every, refusals = trio.run(work)
-    yield "month", "many outcomes, with names and a template", every, {}
+    full_report, refusals = trio.run(create_reports)
+    yield "month", "many outcomes, with names and a template", full_report, {}
     yield "filter", "only refusals", refusals, {}
     (refusals / "decisions.csv").write_bytes(b"")
     yield "unsigned", "a file is changed without a new signature", refusals, {}
 
 
-def write(out):
+def write_vectors(out):
     out.mkdir()
     vectors = []
-    for reports in (_of_two_days, _of_month):
-        with short_folder() as place, capture_logs():
+    for reports in (_generate_two_day_reports, _generate_month_reports):
+        with create_short_temp_dir() as place, capture_logs():
             for name, change, folder, options in reports(place):
                 shutil.make_archive(str(out / name), "zip", folder)
                 pin = compute_roots_fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
                 vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
-                vectors.append(vector | {"result": result_of(out, vector)})
+                vectors.append(vector | {"result": verify_vector(out, vector)})
     for name, value in (("expected", vectors), ("wording", list_wording(CURRENT_FORMAT))):
         (out / f"{name}.json").write_text(json.dumps(value, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]).resolve())
+    write_vectors(Path(sys.argv[1]).resolve())

@@ -15,15 +15,15 @@ import fsspec
 from moto.server import ThreadedMotoServer
 
 from comity.node.dev.processes import build_child_env, start_process, stop_processes
-from ports import free_ports
-from waiting import Wait
+from ports import find_free_ports
+from waiting import PollTimer
 
 SECRET = "secret-of-nobody"
 """Moto accepts any key."""
 
 
 @dataclass(frozen=True)
-class Store:
+class S3Bucket:
     """A bucket of its own, and how it is reached."""
 
     address: str
@@ -31,7 +31,7 @@ class Store:
 
 
 @contextmanager
-def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> Generator[dict[str, Any]]:
+def run_s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> Generator[dict[str, Any]]:
     """Run a server. Yields the options of `fsspec` for it: its address is given, and so are the keys.
 
     `refusal` gives the status with which it refuses a request with some query, as a store does that lacks a call.
@@ -40,7 +40,7 @@ def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> 
     server.start()
     moto = server._server.app
 
-    def answer(request: dict[str, Any], begin: Any) -> Any:
+    def handle_request(request: dict[str, Any], begin: Any) -> Any:
         status = refusal and refusal(dict(parse_qsl(request["QUERY_STRING"], keep_blank_values=True)))
         if not status:
             return moto(request, begin)
@@ -50,7 +50,7 @@ def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> 
         begin(f"{status} {code}", [("Content-Type", "application/xml")])
         return [f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode()]
 
-    server._server.app = answer
+    server._server.app = handle_request
     try:
         host, port = server.get_host_and_port()
         # All servers of a process have the same buckets.
@@ -58,26 +58,26 @@ def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> 
         connection.request("POST", "/moto-api/reset")
         assert connection.getresponse().status == http.HTTPStatus.OK
         connection.close()
-        yield _options(port)
+        yield _build_fsspec_options(port)
     finally:
         server.stop()
 
 
 @contextmanager
-def s3_process(folder: Path) -> Generator[dict[str, Any]]:
+def run_s3_subprocess(folder: Path) -> Generator[dict[str, Any]]:
     """As `run_s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
-    (port,), log, wait = free_ports(1), folder / "moto.log", Wait(60)
+    (port,), log, wait = find_free_ports(1), folder / "moto.log", PollTimer(60)
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     child = start_process("moto", command, log, build_child_env())
     try:
         while "Running on" not in log.read_text():
             wait.pause(log.read_text())
-        yield _options(port)
+        yield _build_fsspec_options(port)
     finally:
         stop_processes([child])
 
 
-def _options(port: int) -> dict[str, Any]:
+def _build_fsspec_options(port: int) -> dict[str, Any]:
     return {
         "key": "nobody",
         "secret": SECRET,
@@ -87,24 +87,26 @@ def _options(port: int) -> dict[str, Any]:
     }
 
 
-def bucket(options: dict[str, Any], name: str) -> Store:
+def create_bucket(options: dict[str, Any], name: str) -> S3Bucket:
     """A new, empty bucket with a folder in it."""
     files: Any = fsspec.filesystem("s3", use_listings_cache=False, **options)
     files.mkdir(name)
-    return Store(f"s3://{name}/study", options)
+    return S3Bucket(f"s3://{name}/study", options)
 
 
-def client(options: dict[str, Any]) -> Any:
+def create_s3_client(options: dict[str, Any]) -> Any:
     return fsspec.filesystem("s3", use_listings_cache=False, **options)
 
 
 def set_versioning(options: dict[str, Any], name: str, status: str = "Enabled") -> None:
-    client(options).call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration={"Status": status})
+    create_s3_client(options).call_s3(
+        "put_bucket_versioning", Bucket=name, VersioningConfiguration={"Status": status}
+    )
 
 
-def all_contents(options: dict[str, Any], name: str) -> list[bytes]:
+def read_all_object_versions(options: dict[str, Any], name: str) -> list[bytes]:
     """The bytes of each object version in a bucket."""
-    files = client(options)
+    files = create_s3_client(options)
     versions = files.call_s3("list_object_versions", Bucket=name).get("Versions", ())
     return [
         files.cat_file(f"{name}/{entry['Key']}", entry["VersionId"], 0, entry["Size"]) for entry in versions

@@ -9,41 +9,41 @@ from typing import Any
 import pandas as pd
 
 import comity
-from agents import serving
+from agents import create_query_member
 from comity.node.client import StepResponse
 from comity.node.client.key_transport import KeysByHeader, KeysRequest, KeyUnwrapper, Recipient
-from scripted import copy, files, make
-from studies import INSTITUTE, NORTH, Member, Studies, policy
+from script_clinic import read_all_files, run_copy_step, run_source_step
+from study_coalitions import INSTITUTE, NORTH, StudyHarness, StudyMember, build_policy_toml
 
 MARKER = "Ada_zq"
 RELEASED = f"{NORTH}/released"
 ASSETS = {"*/patients": "health/raw", "*/released": "health", "*/drafts/**": "health", "*/**": "open"}
-CLEAR = policy(ASSETS)
-SEALED = 'sealed = ["health"]\n' + CLEAR
+UNSEALED_POLICY = build_policy_toml(ASSETS)
+SEALED_POLICY = 'sealed = ["health"]\n' + UNSEALED_POLICY
 EACH_VERSION = (
     '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
 )
 
 
-def table(number: int = 1) -> pd.DataFrame:
+def build_marked_table(number: int = 1) -> pd.DataFrame:
     return pd.DataFrame({"name": [MARKER, "Bo", "Cy"], "days": [number, 0, 8]})
 
 
-def in_clear(folder: Path) -> list[str]:
+def find_unencrypted_files(folder: Path) -> list[str]:
     """The files below a folder that a stranger can read the marker in."""
-    found = {name: data for name, data in files(folder).items() if not name.endswith(".comity")}
+    contents = {name: data for name, data in read_all_files(folder).items() if not name.endswith(".comity")}
     return sorted(
         name
-        for name, data in found.items()
+        for name, data in contents.items()
         if MARKER.encode() in data or (data.startswith(b"PAR1") and MARKER in pd.read_parquet(name).to_csv())
     )
 
 
 @dataclass
-class Study:
-    here: Studies
-    north: Member
-    institute: Member
+class SealedStudy:
+    here: StudyHarness
+    north: StudyMember
+    institute: StudyMember
 
     @property
     def shared(self) -> Path:
@@ -53,35 +53,45 @@ class Study:
     def backup(self) -> Path:
         return self.here.place / "north.backup"
 
-    def of(self, member: Member, **options: Any) -> dict[str, Any]:
+    def build_step_options(self, member: StudyMember, **options: Any) -> dict[str, Any]:
         """The options of a member's steps."""
         store = {"exchange": self.shared, "publish": ["released"]} | options
         return {"home": member.home, "store": comity.Files(member.home / "data", **store)}
 
     def release(self, number: int = 1, **options: Any) -> str:
         """Make the clinic's table and its copy. Returns the id of the version."""
-        return make("released", table(number), **self.of(self.north, **options)).versions[0].record
+        return (
+            run_source_step(
+                "released", build_marked_table(number), **self.build_step_options(self.north, **options)
+            )
+            .versions[0]
+            .record
+        )
 
-    def pool(self, **options: Any) -> pd.DataFrame:
+    def read_as_institute(self, **options: Any) -> pd.DataFrame:
         """The clinic's table, as a step of the institute reads it."""
-        copy(RELEASED, "pooled", **self.of(self.institute) | options)
+        run_copy_step(RELEASED, "pooled", **self.build_step_options(self.institute) | options)
         return pd.read_parquet(self.institute.home / "data/pooled.parquet")
 
-    def holders(self, asset: str = "released") -> set[tuple[str, str, int]]:
+    def list_key_holders(self, asset: str = "released") -> set[tuple[str, str, int]]:
         rows = self.north.comity("uses", asset, "--coalition", "study")["keys"]
         return {(each["who"].removeprefix("spiffe://"), each["role"], each["versions"]) for each in rows}
 
 
-def sealed_study(here: Studies, text: str = SEALED, rules: str = "", *others: Member) -> Study:
-    study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
-    here.found("study", [study.north, study.institute, *others], text, rules, "--publisher", INSTITUTE)
+def create_sealed_study(
+    here: StudyHarness, text: str = SEALED_POLICY, rules: str = "", *others: StudyMember
+) -> SealedStudy:
+    study = SealedStudy(here, create_query_member(here, NORTH), here.member(INSTITUTE))
+    here.create_coalition(
+        "study", [study.north, study.institute, *others], text, rules, "--publisher", INSTITUTE
+    )
     study.north.comity("node", "backup", study.backup)
     return study
 
 
-def keys_for(member: Member, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
+def fetch_decryption_keys(member: StudyMember, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
     """The keys that a program with the bridge's token gets under a permit."""
-    own = KeyUnwrapper()
-    said = member.bridge.fetch_keys(KeysRequest(Recipient(own.public), answer.intent, [asset]))
-    assert not said.waits_for
-    return {heading: key for each in said.wrapped for heading, key in own.unwrap(each).items()}
+    unwrapper = KeyUnwrapper()
+    response = member.bridge.fetch_keys(KeysRequest(Recipient(unwrapper.public), answer.intent, [asset]))
+    assert not response.waits_for
+    return {heading: key for each in response.wrapped for heading, key in unwrapper.unwrap(each).items()}

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 SCRIPT = str(Path(__file__).parents[2] / "scripts/demo")
-END_S = 60
+SHUTDOWN_TIMEOUT_S = 60
 """For the end of all processes, on a slow machine with other load."""
-SERVED = "Each organization's files are under"
+READY_MESSAGE = "Each organization's files are under"
 """Said when everything is there and the nodes are left running."""
 
 
@@ -28,15 +28,15 @@ class ServedDemo:
     output: str = ""
 
     @classmethod
-    def started(cls) -> ServedDemo:
+    def start(cls) -> ServedDemo:
         """Start it, and wait until it serves. Its folder can be reached by other users, and its path is short."""
         folder = Path(tempfile.mkdtemp(prefix="demo-test-", dir="/tmp"))
         folder.chmod(0o755)
-        place = folder / "kept"
+        demo_dir = folder / "kept"
         demo = cls(
-            place,
+            demo_dir,
             subprocess.Popen(
-                [SCRIPT, "--all", "--json", "--serve", "--keep", str(place)],
+                [SCRIPT, "--all", "--json", "--serve", "--keep", str(demo_dir)],
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 text=True,
@@ -45,29 +45,29 @@ class ServedDemo:
         assert demo.process.stderr is not None
         for line in demo.process.stderr:
             demo.told.append(line)
-            if SERVED in line:
+            if READY_MESSAGE in line:
                 return demo
-        demo.end()
+        demo.stop()
         raise AssertionError("".join(demo.told))
 
     @property
     def running(self) -> bool:
         return self.process.poll() is None
 
-    def end(self) -> int:
+    def stop(self) -> int:
         """Interrupt it, as Ctrl-C does, and return its exit status."""
         if self.process.stdout is None or self.process.stdout.closed:
             return self.process.wait()
         if self.running:
             self.process.send_signal(signal.SIGINT)
-        self.output, errors = self.process.communicate(timeout=END_S)
+        self.output, errors = self.process.communicate(timeout=SHUTDOWN_TIMEOUT_S)
         self.told.append(errors)
         return self.process.returncode
 
-    def said(self) -> Any:
+    def parse_result(self) -> Any:
         """Its last line, for programs, once it has ended."""
         return json.loads(self.output or "{}")
 
     def remove(self) -> None:
-        self.end()
+        self.stop()
         shutil.rmtree(self.place.parent, ignore_errors=True)

@@ -10,64 +10,71 @@ import numpy as np
 import pandas as pd
 
 import comity
-from agents import Holder, serving
-from scripted import make
-from sealed_study import CLEAR, RELEASED, table
-from studies import INSTITUTE, NORTH, Member, Studies
+from agents import CredentialHolder, create_query_member
+from script_clinic import run_source_step
+from sealed_study import RELEASED, UNSEALED_POLICY, build_marked_table
+from study_coalitions import INSTITUTE, NORTH, StudyHarness, StudyMember
 
 _CODE = Path(__file__).parents[1] / "steps/python_api"
 
 
-def large_table(megabytes: float, seed: int = 1) -> pd.DataFrame:
+def build_large_table(megabytes: float, seed: int = 1) -> pd.DataFrame:
     """A table whose file has about this size."""
     return pd.DataFrame({"days": np.random.default_rng(seed).integers(0, 2**62, int(megabytes * 125_000))})
 
 
 @dataclass
 class SharedStudy:
-    here: Studies
-    north: Member
-    institute: Member
+    here: StudyHarness
+    north: StudyMember
+    institute: StudyMember
 
-    def of(self, member: Member, **options: Any) -> dict[str, Any]:
+    def build_step_options(self, member: StudyMember, **options: Any) -> dict[str, Any]:
         """The options of a member's steps."""
         return {"home": member.home, "store": member.home / "data", "code_root": _CODE, **options}
 
     def release(self, value: Any = 1, asset: Any = "released", **options: Any) -> str:
         """Make the clinic's table. Returns the id of the version."""
-        rows = table(value) if isinstance(value, int) else value
-        return make(asset, rows, **self.of(self.north, **options)).versions[0].record
+        rows = build_marked_table(value) if isinstance(value, int) else value
+        return (
+            run_source_step(asset, rows, **self.build_step_options(self.north, **options)).versions[0].record
+        )
 
-    def reading(self, *inputs: Any, member: Member | None = None, **options: Any) -> Any:
-        given = self.of(member or self.institute, **{"wait_max_s": 5.0, **options})
-        return comity.step(inputs=list(inputs or [RELEASED]), outputs=["pooled"], **given)
+    def open_reading_step(self, *inputs: Any, member: StudyMember | None = None, **options: Any) -> Any:
+        step_options = self.build_step_options(member or self.institute, **{"wait_max_s": 5.0, **options})
+        return comity.step(inputs=list(inputs or [RELEASED]), outputs=["pooled"], **step_options)
 
-    def read(self, member: Member | None = None, **options: Any) -> pd.DataFrame:
+    def read(self, member: StudyMember | None = None, **options: Any) -> pd.DataFrame:
         """The clinic's table, as a partner's step reads it."""
-        with self.reading(member=member, **options) as step:
+        with self.open_reading_step(member=member, **options) as step:
             rows = step.read(RELEASED)
             step.write("pooled", rows.head(3))
         return rows
 
-    def kept(self) -> list[str]:
+    def list_shared_generations(self) -> list[str]:
         """The generations of the files that the clinic's node keeps."""
         paths = (path for path in (self.north.home / "shared").rglob("*") if path.is_file())
         return sorted(path.name.partition("-")[0] for path in paths)
 
-    def officer(self) -> Any:
+    def create_release_officer(self) -> Any:
         """Runs `comity release` as a new officer of the clinic."""
         rights = ("--class", "officer", "--action", "approve", "--asset", "*/**")
-        held = Holder.new(self.north, "person").issue(*rights)
-        return lambda *words: self.north.says(
-            "release", *words, "--key", held.key, "--credential", held.credential
+        holder = CredentialHolder.create(self.north, "person").issue_credential(*rights)
+        return lambda *words: self.north.run_for_output(
+            "release", *words, "--key", holder.key, "--credential", holder.credential
         )
 
 
-def shared_study(
-    here: Studies, text: str = CLEAR, rules: str = "", *others: Member, shares: bool = True, **settings: Any
+def create_shared_study(
+    here: StudyHarness,
+    text: str = UNSEALED_POLICY,
+    rules: str = "",
+    *others: StudyMember,
+    shares: bool = True,
+    **settings: Any,
 ) -> SharedStudy:
-    study = SharedStudy(here, serving(here, NORTH, **settings), here.member(INSTITUTE))
-    here.found("study", [study.north, study.institute, *others], text, rules)
+    study = SharedStudy(here, create_query_member(here, NORTH, **settings), here.member(INSTITUTE))
+    here.create_coalition("study", [study.north, study.institute, *others], text, rules)
     if shares:
         study.north.comity("share", "released", "--to", INSTITUTE)
     return study

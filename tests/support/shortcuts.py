@@ -25,14 +25,14 @@ from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
 _TESTS = f"{Path(__file__).resolve().parents[1]}/"
-_LAST = "_before_the_tests"
+_SENTINEL_MODULE = "_before_the_tests"
 
 
-def take_shortcuts() -> None:
+def install_shortcuts() -> None:
     """Call it once, when everything is imported."""
-    _pass_over_loaded_modules()
-    _read_records_once()
-    _list_own_sources_once()
+    _skip_preloaded_modules()
+    _cache_package_record_digests()
+    _cache_test_source_listings()
     # A node remembers two coalition files, and a test has many nodes in one process.
     coalition_file._parse_coalition_file_cached = functools.lru_cache(32)(
         coalition_file._parse_coalition_file_cached.__wrapped__
@@ -43,71 +43,77 @@ def take_shortcuts() -> None:
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
 
 
-def _pass_over_loaded_modules() -> None:
+def _skip_preloaded_modules() -> None:
     loaded, is_installed = measurement.get_loaded_module_files(), loaded_files.is_installed
     own = frozenset(itertools.filterfalse(is_installed, loaded))
     own_names = [each for each in caller._list_loaded_module_globals() if str(each.get("__file__")) in own]
     # The table of modules keeps their order, so all that are loaded later follow this one.
-    last = sys.modules[_LAST] = ModuleType(_LAST)
+    last = sys.modules[_SENTINEL_MODULE] = ModuleType(_SENTINEL_MODULE)
     with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
 
-    def later_names() -> list[dict[str, object]]:
+    def list_later_namespaces() -> list[dict[str, object]]:
         later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
         return [object.__getattribute__(m, "__dict__") for m in later if issubclass(type(m), ModuleType)]
 
     @functools.lru_cache(1)
-    def files_until(_count: int, _newest: object) -> frozenset[str]:
-        return frozenset(file for names in later_names() if isinstance(file := names.get("__file__"), str))
+    def collect_later_files(_count: int, _newest: object) -> frozenset[str]:
+        return frozenset(
+            file for names in list_later_namespaces() if isinstance(file := names.get("__file__"), str)
+        )
 
-    def later_files() -> frozenset[str]:
+    def get_later_files() -> frozenset[str]:
         with contextlib.suppress(RuntimeError, TypeError):  # another thread imports, or a module has no hash
-            return files_until(len(sys.modules), next(reversed(sys.modules.values())))
-        return files_until(0, object())
+            return collect_later_files(len(sys.modules), next(reversed(sys.modules.values())))
+        return collect_later_files(0, object())
 
-    measurement.get_loaded_module_files = sources.get_loaded_module_files = lambda: with_own(later_files())
-    loaded_files.get_loaded_module_files = lambda: without(later_files(), loaded)
-    caller._list_loaded_module_globals = lambda: own_names + later_names()
+    measurement.get_loaded_module_files = sources.get_loaded_module_files = lambda: with_own(
+        get_later_files()
+    )
+    loaded_files.get_loaded_module_files = lambda: without(get_later_files(), loaded)
+    caller._list_loaded_module_globals = lambda: own_names + list_later_namespaces()
     # Earlier tests have left their modules in the process.
     caller._list_running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
 
 
-def _list_own_sources_once() -> None:
+def _cache_test_source_listings() -> None:
     """A step in a file of the tests has that file as its source, with all that the file imports."""
 
-    def once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        remembered = functools.cache(read)
-        return lambda path: (remembered if f"{path}/".startswith(_TESTS) else read)(path)
+    def cache_for_test_paths(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        cached = functools.cache(read)
+        return lambda path: (cached if f"{path}/".startswith(_TESTS) else read)(path)
 
     sources._list_folder, sources._list_code_files = (
-        once(sources._list_folder),
-        once(sources._list_code_files),
+        cache_for_test_paths(sources._list_folder),
+        cache_for_test_paths(sources._list_code_files),
     )
     imported_by, clone = loaded_files._find_project_imports, f"{Path(_TESTS).parent}/"
-    loaded_files._find_project_imports = once(
+    loaded_files._find_project_imports = cache_for_test_paths(
         lambda path: {
             file for file in imported_by(path) if file.startswith(clone) or not path.startswith(_TESTS)
         }
     )
-    code = caller.ProjectCode = once(sources.ProjectCode)
+    code = caller.ProjectCode = cache_for_test_paths(sources.ProjectCode)
     if bridge := sys.modules.get("comity.dagster_bridge.introspection.asset_sources"):
         bridge.Code = code
 
 
-def _read_records_once() -> None:
+def _cache_package_record_digests() -> None:
     record_digest, environment = measurement._hash_record_file, os.path.realpath(sys.prefix) + os.sep
 
     @functools.cache
-    def read(record: Path, name: str, place: str) -> tuple[bytes, measurement._InstallDirectory]:
+    def hash_package_record(
+        record: Path, name: str, place: str
+    ) -> tuple[bytes, measurement._InstallDirectory]:
         seen = measurement._InstallDirectory(place, ())
         return record_digest(record, name, seen), seen
 
-    def remembered(record: Path, name: str, installed: measurement._InstallDirectory) -> bytes:
+    def get_cached_record_digest(record: Path, name: str, installed: measurement._InstallDirectory) -> bytes:
         if not installed.directory.startswith(environment):
             return record_digest(record, name, installed)
-        digest, seen = read(record, name, installed.directory)
+        digest, seen = hash_package_record(record, name, installed.directory)
         installed.record_rows += seen.record_rows
         installed.possibly_edited |= seen.possibly_edited
         return digest
 
-    measurement._hash_record_file = remembered
+    measurement._hash_record_file = get_cached_record_digest

@@ -11,24 +11,28 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import assemble_record, build_body_reference, encode_header
 from comity.protocol.serialization.identifiers import sha256
-from specimens import digest, specimens
+from sample_records import build_sample_records, derive_sample_digest
 
 
-def sidecar(generation: int, content: bytes | None = None, *, coalition: str = "") -> bytes:
+def build_sidecar(generation: int, content: bytes | None = None, *, coalition: str = "") -> bytes:
     """The sidecar of a generation of an asset, which is the same one each time.
 
     Args:
         content: the bytes that it vouches for, if they matter.
         coalition: the name of another one than that of the specimens.
     """
-    made = specimens()["actuation"]
-    body: Any = decode_body(made)
+    sample = build_sample_records()["actuation"]
+    body: Any = decode_body(sample)
     if content is not None:
-        held = msgspec.structs.replace(body.content, digest=sha256(content), size=len(content), bound_by=None)
-        body = msgspec.structs.replace(body, content=held)
+        content_info = msgspec.structs.replace(
+            body.content, digest=sha256(content), size=len(content), bound_by=None
+        )
+        body = msgspec.structs.replace(body, content=content_info)
     body_bytes = encode(msgspec.structs.replace(body, generation=generation))
-    header = msgspec.structs.replace(made.header, body=build_body_reference(body_bytes))
+    header = msgspec.structs.replace(sample.header, body=build_body_reference(body_bytes))
     if coalition:
-        header = msgspec.structs.replace(header, coalition=digest(coalition))
-    record = assemble_record(encode_header(header), body_bytes, made.signatures)
-    return encode(Sidecar(actuation=record.id, records=(specimens()["permit"].to_bytes(), record.to_bytes())))
+        header = msgspec.structs.replace(header, coalition=derive_sample_digest(coalition))
+    record = assemble_record(encode_header(header), body_bytes, sample.signatures)
+    return encode(
+        Sidecar(actuation=record.id, records=(build_sample_records()["permit"].to_bytes(), record.to_bytes()))
+    )

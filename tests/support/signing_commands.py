@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from machine_tools import said_by, tool
+from system_tools import require_tool, run_tool
 
-_MADE = {"p256": ("EC", "-pkeyopt", "ec_paramgen_curve:P-256"), "ed25519": ("ed25519",)}
-_SIGNS = {
+_KEYGEN_ARGS = {"p256": ("EC", "-pkeyopt", "ec_paramgen_curve:P-256"), "ed25519": ("ed25519",)}
+_SIGN_COMMANDS = {
     "p256": "openssl dgst -sha256 -sign {}",
     "ed25519": "openssl pkeyutl -sign -rawin -in /dev/stdin -inkey {}",
 }
@@ -36,13 +36,13 @@ class KeyService:
 def make_key_service(place: Path, suite: str = "p256", then: str = "") -> KeyService:
     """Make a key. `then` is the rest of the shell's line that signs, such as `| base64`."""
     place.mkdir(parents=True)
-    openssl, key = tool("openssl", "openssl"), place / "key.pem"
-    said_by(openssl, "genpkey", "-out", key, "-algorithm", *_MADE[suite])
-    said_by(openssl, "pkey", "-in", key, "-pubout", "-out", place / "public.pem")
+    openssl, key = require_tool("openssl", "openssl"), place / "key.pem"
+    run_tool(openssl, "genpkey", "-out", key, "-algorithm", *_KEYGEN_ARGS[suite])
+    run_tool(openssl, "pkey", "-in", key, "-pubout", "-out", place / "public.pem")
     (place / "calls").write_text("")
     (place / "most").write_text("1000000")
     (place / "sign").write_text(
         f'cd {place}; printf x >> calls\n[ "$(wc -c < calls)" -le "$(cat most)" ] || {{ echo busy >&2; exit 7; }}\n'
-        f"{_SIGNS[suite].format(key)} {then}\n"
+        f"{_SIGN_COMMANDS[suite].format(key)} {then}\n"
     )
     return KeyService(place)

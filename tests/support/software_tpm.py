@@ -16,12 +16,12 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comity.steps.evidence.tpm import ENDORSEMENT_KEYS, PASSWORD, connect_to_tpm, encode_sized_buffer
-from machine_tools import cannot
-from made_tpm import ROOT, Root
+from fake_tpm import ROOT, ManufacturerRoot
+from system_tools import skip_or_fail_in_ci
 
 OWNER, PLATFORM = 0x40000001, 0x4000000C
 EVICT_CONTROL, NV_DEFINE_SPACE, NV_WRITE, PCR_EXTEND = 0x120, 0x12A, 0x137, 0x182
-MISSING = "no swtpm is on this machine: apt-get install swtpm"
+MISSING_SWTPM_MESSAGE = "no swtpm is on this machine: apt-get install swtpm"
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class SoftwareTpm:
     """`root.certificate` is the root in DER, and `root.digest` its name. `certificate` is empty if there is none."""
 
     path: Path
-    root: Root
+    root: ManufacturerRoot
     certificate: bytes
 
     @property
@@ -43,7 +43,7 @@ class SoftwareTpm:
 
 
 @contextmanager
-def software_tpm(
+def run_software_tpm(
     maker: str | None = "IBM",
     *,
     model: str = "swtpm",
@@ -61,10 +61,10 @@ def software_tpm(
         high: whether the certificate lies at one of TCG's high indexes, whose keys have other templates.
     """
     if not shutil.which("swtpm"):
-        cannot(MISSING)
+        skip_or_fail_in_ci(MISSING_SWTPM_MESSAGE)
     with tempfile.TemporaryDirectory(prefix="swtpm-") as folder:
         path = Path(folder) / "socket"
-        words = [
+        command = [
             "swtpm",
             "socket",
             "--tpm2",
@@ -73,12 +73,14 @@ def software_tpm(
             "--server",
             f"type=unixio,path={path}",
         ]
-        words += ["--flags", "not-need-init,startup-clear", "--log", f"file={folder}/log"]
-        with subprocess.Popen(words, stdin=subprocess.DEVNULL) as process:
+        command += ["--flags", "not-need-init,startup-clear", "--log", f"file={folder}/log"]
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
             try:
-                _await(path, process)
+                _wait_for_socket(path, process)
                 certificate = (
-                    _certify(path, maker, model, elliptic=elliptic, persistent=persistent, high=high)
+                    _provision_endorsement_certificate(
+                        path, maker, model, elliptic=elliptic, persistent=persistent, high=high
+                    )
                     if maker
                     else b""
                 )
@@ -87,7 +89,7 @@ def software_tpm(
                 process.kill()
 
 
-def _await(path: Path, process: subprocess.Popen[bytes]) -> None:
+def _wait_for_socket(path: Path, process: subprocess.Popen[bytes]) -> None:
     for _ in range(6000):
         with socket.socket(socket.AF_UNIX) as probe:
             if probe.connect_ex(str(path)) == 0:
@@ -98,7 +100,9 @@ def _await(path: Path, process: subprocess.Popen[bytes]) -> None:
     raise OSError(f"swtpm did not start: {process.args}")
 
 
-def _certify(path: Path, maker: str, model: str, *, elliptic: bool, persistent: bool, high: bool) -> bytes:
+def _provision_endorsement_certificate(
+    path: Path, maker: str, model: str, *, elliptic: bool, persistent: bool, high: bool
+) -> bytes:
     """Do what a maker does: derive the endorsement key, and write its certificate, padded as on some chips."""
     index = ((0x1C00002, 0x1C0000A), (0x1C00012, 0x1C00014))[high][elliptic]
     stored, template, sizes = ENDORSEMENT_KEYS[index]
@@ -113,12 +117,12 @@ def _certify(path: Path, maker: str, model: str, *, elliptic: bool, persistent: 
             key = rsa.RSAPublicNumbers(65537, int.from_bytes(public[-256:])).public_key()
         if persistent:
             tpm.execute_command(EVICT_CONTROL, [OWNER, handle], stored.to_bytes(4), PASSWORD)
-        certificate = ROOT.endorsing(key, maker, model)
-    store(path, index, certificate.ljust(1000, b"\xff"))
+        certificate = ROOT.issue_endorsement_certificate(key, maker, model)
+    write_nv_index(path, index, certificate.ljust(1000, b"\xff"))
     return certificate
 
 
-def store(path: Path, index: int, data: bytes) -> None:
+def write_nv_index(path: Path, index: int, data: bytes) -> None:
     with connect_to_tpm(path) as tpm:
         space = struct.pack(">IHIHH", index, 0xB, 0x42072001, 0, len(data))
         tpm.execute_command(

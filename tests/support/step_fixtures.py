@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from exec_runs import Bench, vouch
-from fake_node import FakeNode, execute, fake_home
-from houses import short_folder
+from exec_runs import ExecWorkspace, register_file_version
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
+from in_process_nodes import create_short_temp_dir
 
 
 @pytest.fixture(autouse=True)
@@ -23,27 +23,27 @@ def quiet_dagster(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def place() -> Iterator[Path]:
     """A folder whose path is short enough for the sockets in it."""
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield folder
 
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    with fake_home() as home:
+    with create_fake_node_directory() as home:
         yield home
 
 
 @pytest.fixture
 def node(home: Path) -> Iterator[FakeNode]:
-    with FakeNode(home).running() as node:
+    with FakeNode(home).serve() as node:
         yield node
 
 
 @pytest.fixture
-def bench(node: FakeNode, tmp_path: Path) -> Bench:
+def bench(node: FakeNode, tmp_path: Path) -> ExecWorkspace:
     """A folder for `comity exec`, whose input is vouched for."""
     (node.home / "node.toml").write_text("")
-    node.otherwise = execute
-    bench = Bench(tmp_path, node.home)
-    vouch(node, bench.patients, "patients")
+    node.otherwise = decide_execute
+    bench = ExecWorkspace(tmp_path, node.home)
+    register_file_version(node, bench.patients, "patients")
     return bench

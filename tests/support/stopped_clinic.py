@@ -14,38 +14,38 @@ from typing import Any
 import trio
 from structlog.testing import capture_logs
 
-from api_calls import make
-from audited import month, until
+from api_calls import materialize_output
+from audit_scenario import poll_until, run_audit_scenario
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import COSIGNATURE_KEY_TYPE, Verifier, cosign, parse_checkpoint, parse_note
 from comity.node.client.audit_client import AuditClient
 from comity.node.node_dir.node_directory import NodeDirectory
-from command_line import comity
-from houses import short_folder, street
-from older_stores import sql
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir, open_node_group
+from older_stores import execute_sql
 
-REFUSAL = "kind = 'refusal'"
-RENUMBER = """
+REFUSAL_FILTER = "kind = 'refusal'"
+RENUMBER_LOG_SQL = """
 CREATE TABLE copy AS SELECT row_number() OVER (ORDER BY position) - 1, id FROM leaves;
 DELETE FROM leaves; INSERT INTO leaves SELECT * FROM copy; DELETE FROM subtrees;
 CREATE TABLE numbers AS SELECT row, row_number() OVER (PARTITION BY log ORDER BY own_index) - 1 AS n FROM records
 WHERE own_index IS NOT NULL;
 UPDATE records SET own_index = NULL; UPDATE records SET own_index = (SELECT n FROM numbers WHERE row = records.row);
 """
-REMOVE = f"""
-DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL}); DELETE FROM records WHERE {REFUSAL}; {RENUMBER}
+REMOVE_REFUSAL_SQL = f"""
+DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL_FILTER}); DELETE FROM records WHERE {REFUSAL_FILTER}; {RENUMBER_LOG_SQL}
 """
-CUT = f"""
-DELETE FROM leaves WHERE position >= (SELECT position FROM leaves JOIN records USING (id) WHERE {REFUSAL});
-DELETE FROM records WHERE row >= (SELECT row FROM records WHERE {REFUSAL}); DELETE FROM subtrees;
+TRUNCATE_LOG_SQL = f"""
+DELETE FROM leaves WHERE position >= (SELECT position FROM leaves JOIN records USING (id) WHERE {REFUSAL_FILTER});
+DELETE FROM records WHERE row >= (SELECT row FROM records WHERE {REFUSAL_FILTER}); DELETE FROM subtrees;
 """
-UNSIGN = "DELETE FROM checkpoints; DELETE FROM witnessed;"
-OUTSIDER = SigningKey.from_seed(bytes(32))
-OUTSIDE = Verifier("witness.example", COSIGNATURE_KEY_TYPE, OUTSIDER.public_key)
+DELETE_CHECKPOINTS_SQL = "DELETE FROM checkpoints; DELETE FROM witnessed;"
+EXTERNAL_WITNESS_KEY = SigningKey.from_seed(bytes(32))
+EXTERNAL_WITNESS = Verifier("witness.example", COSIGNATURE_KEY_TYPE, EXTERNAL_WITNESS_KEY.public_key)
 
 
 @dataclass
-class Clinic:
+class StoppedClinic:
     """A stopped node with a refusal between two versions, and the report that it made while it ran."""
 
     home: NodeDirectory
@@ -53,21 +53,21 @@ class Clinic:
     summary: Any
     refusal: str
 
-    def copy(self, place: Path, script: str = "") -> Clinic:
+    def copy(self, place: Path, script: str = "") -> StoppedClinic:
         home = NodeDirectory(
             Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}"))
         )
         with closing(sqlite3.connect(home.store)) as store:
             store.executescript(script)
-        return Clinic(home, self.first, self.summary, self.refusal)
+        return StoppedClinic(home, self.first, self.summary, self.refusal)
 
     def audit(self, *words: object, status: int = 0) -> tuple[Path, Any]:
         """A new report. `verify` has to say the same of it."""
         out = self.home.path.with_name(f"report{time.monotonic_ns()}")
-        summary = comity(
+        summary = run_comity(
             "audit", "--home", self.home.path, "--out", out, "--json", *words, status=status
         ).json
-        checked = comity("verify", out, "--json", status=status).json
+        checked = run_comity("verify", out, "--json", status=status).json
         assert [
             key
             for key in ("missing", "enforced", "timeline", "log", "headline")
@@ -79,49 +79,58 @@ class Clinic:
     def run(self, **options: Any) -> None:
         """Start the node without its partner, have it sign a checkpoint, and stop it."""
 
-        async def briefly() -> None:
-            async with street() as here:
-                house = await here.start(self.home, **options)
-                await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
-                await house.end()
+        async def run_briefly() -> None:
+            async with open_node_group() as network:
+                house = await network.start(self.home, **options)
+                await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader")
+                await house.shut_down()
 
-        trio.run(briefly)
+        trio.run(run_briefly)
 
-    def cosigned(self, at: int, note: bytes | None = None) -> None:
+    def add_cosignature(self, at: int, note: bytes | None = None) -> None:
         """Add the cosignature of an outside witness, by default on the newest checkpoint."""
-        signed = parse_note(note or sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0])
+        signed = parse_note(
+            note or execute_sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
+        )
         checkpoint, data = (
             parse_checkpoint(signed),
-            signed.with_signatures(cosign(signed, OUTSIDE.name, OUTSIDER, at)),
+            signed.with_signatures(cosign(signed, EXTERNAL_WITNESS.name, EXTERNAL_WITNESS_KEY, at)),
         )
-        row = (checkpoint.origin, OUTSIDE.name, str(OUTSIDE), checkpoint.size, at, data.to_bytes())
-        sql(self.home.store, "INSERT OR REPLACE INTO witnessed VALUES (?, ?, ?, ?, ?, ?)", *row)
+        row = (
+            checkpoint.origin,
+            EXTERNAL_WITNESS.name,
+            str(EXTERNAL_WITNESS),
+            checkpoint.size,
+            at,
+            data.to_bytes(),
+        )
+        execute_sql(self.home.store, "INSERT OR REPLACE INTO witnessed VALUES (?, ?, ?, ?, ?, ?)", *row)
 
 
-def stopped_clinic() -> Iterator[Clinic]:
-    async def work(place: Path) -> Clinic:
-        async with month(place, busy=False) as m:
-            await make(m.north, await m.ask("a", "plain/a"), b"a")
-            await m.audit()
-            await m.ask("refused", "forbidden/x")
-            await make(m.north, await m.ask("b", "plain/b"), b"b")
+def create_stopped_clinic() -> Iterator[StoppedClinic]:
+    async def populate_clinic(place: Path) -> StoppedClinic:
+        async with run_audit_scenario(place, busy=False) as m:
+            await materialize_output(m.north, await m.submit_named_step("a", "plain/a"), b"a")
+            await m.generate_report()
+            await m.submit_named_step("refused", "forbidden/x")
+            await materialize_output(m.north, await m.submit_named_step("b", "plain/b"), b"b")
             begun = int(time.time())
 
             async def is_later() -> bool:
                 return int(time.time()) > begun
 
             # So that a period can end between the log's beginning and its last cosignature.
-            await until(is_later)
-            folder, summary = await m.audit()
-            await m.north.end()
-        ((refusal,),) = sql(m.north.home.store, f"SELECT id FROM records WHERE {REFUSAL}")
-        return Clinic(m.north.home, folder, summary, refusal.hex())
+            await poll_until(is_later)
+            folder, summary = await m.generate_report()
+            await m.north.shut_down()
+        ((refusal,),) = execute_sql(m.north.home.store, f"SELECT id FROM records WHERE {REFUSAL_FILTER}")
+        return StoppedClinic(m.north.home, folder, summary, refusal.hex())
 
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         with capture_logs():
-            made = trio.run(work, place)
-        yield made
+            clinic = trio.run(populate_clinic, place)
+        yield clinic
 
 
-def is_missing(summary: Any, *words: str) -> bool:
+def is_reported_missing(summary: Any, *words: str) -> bool:
     return any(all(word in sentence for word in words) for sentence in summary["missing"])

@@ -24,10 +24,10 @@ for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
     # Whatever else was imported: a form is there once its module is.
     importlib.import_module(module.name)
 
-SMALL = 3
+LIST_SIZE_MAX = 3
 """Elements of a generated list: laws of encoding show in few."""
 
-ASCENDING = {("Ask", "relied"), ("Vote", "adverse"), ("Permit", "votes"), ("Refusal", "votes")}
+SORTED_ID_FIELDS = {("Ask", "relied"), ("Vote", "adverse"), ("Permit", "votes"), ("Refusal", "votes")}
 """Fields that hold a set of ids."""
 
 integers = st.integers(INT_MIN, INT_MAX) | st.integers(-200, 300)
@@ -40,20 +40,20 @@ values = st.recursive(
 """The value model. Maps come in any order: `encode` sorts them."""
 
 
-def forms() -> list[type[CanonicalStruct]]:
+def list_protocol_structs() -> list[type[CanonicalStruct]]:
     """Every form of the protocol, by name."""
-    found: set[type[CanonicalStruct]] = set()
+    struct_types: set[type[CanonicalStruct]] = set()
     queue: list[type[CanonicalStruct]] = [CanonicalStruct]
     while queue:
-        for form in queue.pop().__subclasses__():
-            queue.append(form)
-            if form.__module__.startswith("comity.protocol."):
-                found.add(form)
-    return sorted(found, key=lambda form: form.__name__)
+        for struct_type in queue.pop().__subclasses__():
+            queue.append(struct_type)
+            if struct_type.__module__.startswith("comity.protocol."):
+                struct_types.add(struct_type)
+    return sorted(struct_types, key=lambda struct_type: struct_type.__name__)
 
 
 @functools.cache
-def of_form(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
+def build_struct_strategy(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
     """Well-formed values of a form. Optional fields are absent half of the time."""
     if form is Extent:
         return st.builds(
@@ -67,35 +67,35 @@ def of_form(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
     info = mi.type_info(form)
     assert isinstance(info, mi.StructType)
     for field in info.fields:
-        if (form.__name__, field.name) in ASCENDING:
-            fields[field.name] = _of_type(field.type).map(lambda ids: tuple(sorted(set(ids))))
+        if (form.__name__, field.name) in SORTED_ID_FIELDS:
+            fields[field.name] = _build_type_strategy(field.type).map(lambda ids: tuple(sorted(set(ids))))
         elif field.required:
-            fields[field.name] = _of_type(field.type)
+            fields[field.name] = _build_type_strategy(field.type)
         else:
             absent = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-            fields[field.name] = st.just(absent) | _of_type(field.type)
+            fields[field.name] = st.just(absent) | _build_type_strategy(field.type)
     if form.__name__ == "Release":
         return st.fixed_dictionaries(fields).map(
             lambda given: form(**given | {"each_version": given["each_version"] and bool(given["approvals"])})
         )
-    return st.builds(_CONSISTENT.get(form, form), **fields)
+    return st.builds(_CUSTOM_BUILDERS.get(form, form), **fields)
 
 
-def _column(*, measure: bool, **fields: Any) -> Column:
+def _build_valid_column(*, measure: bool, **fields: Any) -> Column:
     is_number = fields["type"] in ("integer", "decimal", "float")
     is_flag = len(fields["values"]) in (1, 2)
     return Column(measure=measure and is_number and not is_flag, **fields)
 
 
-def _terms(*, columns: tuple[Column, ...], person: str | None, **fields: Any) -> TableTerms:
+def _build_valid_terms(*, columns: tuple[Column, ...], person: str | None, **fields: Any) -> TableTerms:
     by_name = {column.name.casefold(): column for column in columns}
     is_taken = (person or "").casefold() in by_name
     return TableTerms(columns=tuple(by_name.values()), person=None if is_taken else person, **fields)
 
 
-_CONSISTENT: dict[type[CanonicalStruct], Callable[..., CanonicalStruct]] = {
-    Column: _column,
-    TableTerms: _terms,
+_CUSTOM_BUILDERS: dict[type[CanonicalStruct], Callable[..., CanonicalStruct]] = {
+    Column: _build_valid_column,
+    TableTerms: _build_valid_terms,
 }
 """Builders of forms whose fields depend on each other."""
 
@@ -103,7 +103,7 @@ _CONSISTENT: dict[type[CanonicalStruct], Callable[..., CanonicalStruct]] = {
 _indices = st.sets(st.integers(0, 40), max_size=8)
 
 
-def _of_type(info: mi.Type) -> st.SearchStrategy[Any]:
+def _build_type_strategy(info: mi.Type) -> st.SearchStrategy[Any]:
     match info:
         case mi.BoolType():
             return st.booleans()
@@ -112,7 +112,7 @@ def _of_type(info: mi.Type) -> st.SearchStrategy[Any]:
             high = info.le if info.le is not None else (info.lt or 0) - 1
             return st.integers(info.ge, high)
         case mi.StrType():
-            return _texts(info.pattern, info.min_length or 0, info.max_length)
+            return _build_text_strategy(info.pattern, info.min_length or 0, info.max_length)
         case mi.BytesType():
             low = info.min_length or 0
             return st.binary(min_size=low, max_size=min(info.max_length or 64, max(low, 64)))
@@ -122,32 +122,34 @@ def _of_type(info: mi.Type) -> st.SearchStrategy[Any]:
             return st.sampled_from(list(info.cls))
         case mi.VarTupleType():
             low = info.min_length or 0
-            high = min(info.max_length if info.max_length is not None else SMALL, max(low, SMALL))
-            return st.lists(_of_type(info.item_type), min_size=low, max_size=high).map(tuple)
+            high = min(
+                info.max_length if info.max_length is not None else LIST_SIZE_MAX, max(low, LIST_SIZE_MAX)
+            )
+            return st.lists(_build_type_strategy(info.item_type), min_size=low, max_size=high).map(tuple)
         case mi.TupleType():
-            return st.tuples(*(_of_type(item) for item in info.item_types))
+            return st.tuples(*(_build_type_strategy(item) for item in info.item_types))
         case mi.DictType():
             return st.dictionaries(
-                _of_type(info.key_type),
-                _of_type(info.value_type),
+                _build_type_strategy(info.key_type),
+                _build_type_strategy(info.value_type),
                 min_size=info.min_length or 0,
-                max_size=SMALL,
+                max_size=LIST_SIZE_MAX,
             )
         case mi.UnionType():
-            return st.one_of(*(_of_type(t) for t in info.types if not isinstance(t, mi.NoneType)))
+            return st.one_of(*(_build_type_strategy(t) for t in info.types if not isinstance(t, mi.NoneType)))
         case mi.StructType():
-            return of_form(info.cls)
+            return build_struct_strategy(info.cls)
         case _:
             raise AssertionError(f"a form holds a {type(info).__name__}")
 
 
 @functools.cache
-def _texts(pattern: str | None, low: int, high: int | None) -> st.SearchStrategy[str]:
+def _build_text_strategy(pattern: str | None, low: int, high: int | None) -> st.SearchStrategy[str]:
     if pattern == PRINTABLE_PATTERN:
-        seen = st.characters(exclude_categories=["Cs"]).filter(
+        visible_characters = st.characters(exclude_categories=["Cs"]).filter(
             lambda c: re.match(PRINTABLE_PATTERN, c) is not None
         )
-        return st.text(seen, min_size=low, max_size=min(high or 24, 24))
+        return st.text(visible_characters, min_size=low, max_size=min(high or 24, 24))
     if pattern is not None:
         return st.from_regex(pattern, fullmatch=True).filter(lambda text: len(text) <= (high or 64))
     return st.text(min_size=low, max_size=min(high or 24, 24))

@@ -36,23 +36,23 @@ class Span:
         self.persons = list(dict.fromkeys([None, *(entry.person for entry in self.entries)]))
         self._owners = np.array([self.persons.index(entry.person) for entry in self.entries], int)
         vectors = np.array([[int(entry in figure) for entry in self.entries] for figure in distinct], object)
-        self._basis, _ = _eliminated(
+        self._basis, _ = _eliminate_columns(
             vectors.reshape(len(distinct), len(self.entries)), range(len(self.entries))
         )
         self.rank = len(self._basis)
 
-    def leaks(self, least: int) -> Iterator[dict[Entry, int]]:
+    def find_leaks(self, least: int) -> Iterator[dict[Entry, int]]:
         """Sums on fewer than `least` persons, as weights. The persons of each such sum are within those of a hit."""
-        basis, _ = _eliminated((self._basis % _PRIME).astype(np.int64), range(len(self.entries)))
+        basis, _ = _eliminate_columns((self._basis % _PRIME).astype(np.int64), range(len(self.entries)))
         assert len(basis) == self.rank, "the prime divides a determinant: take another prime"
-        for persons in _small_supports(basis, self._owners, least, set(), random.Random(0)):
+        for persons in _find_small_supports(basis, self._owners, least, set(), random.Random(0)):
             outside = np.flatnonzero(~np.isin(self._owners, [0, *persons]))
-            _, sums = _eliminated(self._basis, outside)
+            _, sums = _eliminate_columns(self._basis, outside)
             for weights in sums:
                 yield {entry: weight for entry, weight in zip(self.entries, weights, strict=True) if weight}
 
 
-def _small_supports(
+def _find_small_supports(
     sums: Any, owners: Any, least: int, searched: set[frozenset[int]], chance: random.Random
 ) -> Iterator[frozenset[int]]:
     """`sums` span all sums that rest on the persons that are left, so these persons identify the branch."""
@@ -69,11 +69,11 @@ def _small_supports(
         return
     shuffled = chance.sample(sorted(persons), len(persons))
     for part in range(least):
-        _, rest = _eliminated(sums, np.flatnonzero(np.isin(owners, shuffled[part::least])))
-        yield from _small_supports(rest, owners, least, searched, chance)
+        _, rest = _eliminate_columns(sums, np.flatnonzero(np.isin(owners, shuffled[part::least])))
+        yield from _find_small_supports(rest, owners, least, searched, chance)
 
 
-def _eliminated(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
+def _eliminate_columns(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
     """Gaussian elimination: the pivot rows, and rows that span all sums that are zero in these columns.
 
     Arrays of objects are computed in integers, and other arrays modulo the prime.

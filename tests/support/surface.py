@@ -31,29 +31,29 @@ import pandas as pd
 import trio
 
 import comity
-from api_calls import solo
-from command_line import commands
-from unix_session import unix_session
+from api_calls import run_solo_node
+from command_line import get_root_command
+from unix_session import create_unix_session
 
 Surface: TypeAlias = dict[str, dict[str, set[str]]]
 """By callable and part: words about the part. The name of a part that is given begins with `-> `."""
-WIDER: Final = {"integer": {"number", "text"}, "number": {"text"}}
+WIDER_TYPES: Final = {"integer": {"number", "text"}, "number": {"text"}}
 """Whoever takes one of the latter takes the former, too. Text is also wider than any quoted value."""
 
 
 # Text
 
 
-def written(surface: Surface) -> str:
+def format_surface(surface: Surface) -> str:
     """The text of a surface."""
     lines = []
     for name, parts in sorted(surface.items()):
         lines.append(name)
-        lines += [" ".join(["  " + part, *sorted(words)]) for part, words in sorted(parts.items())]
+        lines += [" ".join(["  " + part, *sorted(traits)]) for part, traits in sorted(parts.items())]
     return "\n".join(lines) + "\n"
 
 
-def read(text: str) -> Surface:
+def parse_surface(text: str) -> Surface:
     surface: Surface = {}
     parts: dict[str, set[str]] = {}
     for line in text.splitlines():
@@ -61,54 +61,58 @@ def read(text: str) -> Surface:
             parts = surface.setdefault(line, {})
             continue
         # A quoted value may have blanks.
-        part, *words = re.findall(r"(?:'[^']*'|\S)+", line)
+        part, *traits = re.findall(r"(?:'[^']*'|\S)+", line)
         if part == "->":
-            part += " " + words.pop(0)
-        parts[part] = set(words)
+            part += " " + traits.pop(0)
+        parts[part] = set(traits)
     return surface
 
 
 # Comparison
 
 
-def breaks(old: Surface, new: Surface) -> list[str]:
+def find_breaking_changes(old: Surface, new: Surface) -> list[str]:
     """What a program that was written against the old surface may miss in the new one."""
     problems = [f"{name}: is gone" for name in old if name not in new]
     for name in old.keys() & new.keys():
-        problems += [f"{name}: {problem}" for problem in _breaks(old[name], new[name])]
+        problems += [f"{name}: {problem}" for problem in _iter_breaking_changes(old[name], new[name])]
     return sorted(problems)
 
 
-def _breaks(old: Mapping[str, set[str]], new: Mapping[str, set[str]]) -> Iterator[str]:
-    for part, words in old.items():
+def _iter_breaking_changes(old: Mapping[str, set[str]], new: Mapping[str, set[str]]) -> Iterator[str]:
+    for part, traits in old.items():
         if part not in new:
             yield f"{part} is gone"
         elif part.startswith("-> "):
-            if more := {word for word in new[part] - words if not _described(word, words)}:
+            if more := {word for word in new[part] - traits if not _is_refinement(word, traits)}:
                 yield f"{part} may be {' '.join(sorted(more))} now"
         else:
-            yield from (f"{part} is not {word} any more" for word in words if not _taken(word, new[part]))
-    for part, words in new.items():
-        if "required" in words - old.get(part, set()):
+            yield from (
+                f"{part} is not {word} any more" for word in traits if not _is_still_accepted(word, new[part])
+            )
+    for part, traits in new.items():
+        if "required" in traits - old.get(part, set()):
             yield f"{part} is required now"
-        for bound in (word for word in words if word[0] in "<>" and part in old):
-            if not any(_within(word, bound) for word in old[part]):
+        for bound in (word for word in traits if word[0] in "<>" and part in old):
+            if not any(_is_bound_within(word, bound) for word in old[part]):
                 yield f"{part} has to be {bound} now"
 
 
-def _described(word: str, before: set[str]) -> bool:
+def _is_refinement(word: str, before: set[str]) -> bool:
     """Whether an answer has a form now, and was any object, or anything, before."""
-    form = word.removeprefix("[]")
-    return "anything" in before or (form[0].isupper() and word.replace(form, "object") in before)
+    schema_name = word.removeprefix("[]")
+    return "anything" in before or (
+        schema_name[0].isupper() and word.replace(schema_name, "object") in before
+    )
 
 
-def _taken(word: str, now: set[str]) -> bool:
+def _is_still_accepted(word: str, now: set[str]) -> bool:
     if word == "required" or word[0] in "<>" or word in now:
         return True
-    return bool(now & WIDER.get(word, set())) or (word[0] == "'" and "text" in now)
+    return bool(now & WIDER_TYPES.get(word, set())) or (word[0] == "'" and "text" in now)
 
 
-def _within(old: str, new: str) -> bool:
+def _is_bound_within(old: str, new: str) -> bool:
     if old[:2] != new[:2]:
         return False
     return float(old[2:]) <= float(new[2:]) if new[0] == "<" else float(old[2:]) >= float(new[2:])
@@ -117,40 +121,40 @@ def _within(old: str, new: str) -> bool:
 # Commands
 
 
-def command_surface() -> Surface:
+def build_command_surface() -> Surface:
     """All commands, including hidden aliases, with their options by each spelling and their arguments by number."""
-    return dict(_commands("comity", commands()))
+    return dict(_iter_command_signatures("comity", get_root_command()))
 
 
-def _commands(name: str, command: Any) -> Iterator[tuple[str, dict[str, set[str]]]]:
+def _iter_command_signatures(name: str, command: Any) -> Iterator[tuple[str, dict[str, set[str]]]]:
     hints = typing.get_type_hints(command.callback, include_extras=True) if command.callback else {}
     parts: dict[str, set[str]] = {}
     number = 0
     for parameter in command.params:
-        words = set(_words(hints[parameter.name])) if parameter.name in hints else {"flag"}
+        traits = set(_describe_type_hint(hints[parameter.name])) if parameter.name in hints else {"flag"}
         if parameter.required:
-            words.add("required")
+            traits.add("required")
         if parameter.param_type_name == "argument":
             number += 1
-            parts[str(number)] = words
+            parts[str(number)] = traits
             continue
         if parameter.is_flag:
-            words = words - {"truth"} | {"flag"}
+            traits = traits - {"truth"} | {"flag"}
         # One spelling is enough where an option is required.
         parts |= {
-            spelling: words - {"required"} for spelling in (*parameter.opts[1:], *parameter.secondary_opts)
+            spelling: traits - {"required"} for spelling in (*parameter.opts[1:], *parameter.secondary_opts)
         }
-        parts[parameter.opts[0]] = words
+        parts[parameter.opts[0]] = traits
     yield name, parts
-    for word, below in getattr(command, "commands", {}).items():
-        yield from _commands(f"{name} {word}", below)
+    for word, subcommand in getattr(command, "commands", {}).items():
+        yield from _iter_command_signatures(f"{name} {word}", subcommand)
 
 
-def _words(hint: Any) -> Iterator[str]:
+def _describe_type_hint(hint: Any) -> Iterator[str]:
     """What a type says of an option."""
     kind, arguments = typing.get_origin(hint), typing.get_args(hint)
     if kind is typing.Annotated:
-        yield from _words(arguments[0])
+        yield from _describe_type_hint(arguments[0])
         for info in arguments[1:]:
             yield from (
                 f"{sign}{bound}" for sign, bound in ((">=", info.min), ("<=", info.max)) if bound is not None
@@ -159,10 +163,10 @@ def _words(hint: Any) -> Iterator[str]:
         yield from (f"'{value}'" for value in arguments)
     elif kind in (typing.Union, UnionType):
         for alternative in arguments:
-            yield from _words(alternative) if alternative is not type(None) else ()
+            yield from _describe_type_hint(alternative) if alternative is not type(None) else ()
     elif kind in (list, tuple):
         yield "many"
-        yield from _words(arguments[0])
+        yield from _describe_type_hint(arguments[0])
     elif isinstance(hint, EnumType):
         alternative: Any
         for alternative in hint:
@@ -174,7 +178,7 @@ def _words(hint: Any) -> Iterator[str]:
 # Local API
 
 
-def route_surface(document: Mapping[str, Any]) -> Surface:
+def build_route_surface(document: Mapping[str, Any]) -> Surface:
     """The routes of an OpenAPI document, and the forms of requests and answers, each by the name of its schema."""
     surface: Surface = {}
     schemas = document["components"]["schemas"]
@@ -183,52 +187,56 @@ def route_surface(document: Mapping[str, Any]) -> Surface:
             parts = surface[f"{method.upper()} {path}"] = {"token": set(operation["tags"])}
             for parameter in operation.get("parameters", ()):
                 mark = {"path": "{%s}", "query": "?%s"}[parameter["in"]] % parameter["name"]
-                parts[mark] = _kinds(parameter["schema"]) | ({"required"} if parameter["required"] else set())
+                parts[mark] = _describe_schema(parameter["schema"]) | (
+                    {"required"} if parameter["required"] else set()
+                )
             for content in operation.get("requestBody", {}).get("content", {}).values():
-                parts["body"] = _kinds(content["schema"])
-                surface |= _forms(content["schema"], schemas, "")
+                parts["body"] = _describe_schema(content["schema"])
+                surface |= _collect_referenced_schemas(content["schema"], schemas, "")
             for media_type, content in operation["responses"]["200"].get("content", {}).items():
                 schema = content.get("schema", {})
-                parts[f"-> {media_type.partition(';')[0]}"] = _kinds(schema)
-                surface |= _forms(schema, schemas, "-> ")
+                parts[f"-> {media_type.partition(';')[0]}"] = _describe_schema(schema)
+                surface |= _collect_referenced_schemas(schema, schemas, "-> ")
     return surface
 
 
-def _forms(schema: Any, schemas: Any, given: str, known: Surface | None = None) -> Surface:
+def _collect_referenced_schemas(
+    schema: Any, schemas: Any, given: str, known: Surface | None = None
+) -> Surface:
     """The forms that a schema names, and those that they name."""
     known = {} if known is None else known
     for name in re.findall(r"'#/components/schemas/(\w+)'", str(schema)):
         title = f"answer {name}" if given else f"request {name}"
         if title in known:
             continue
-        form = schemas[name]
-        required = set() if given else set(form.get("required", ()))
+        definition = schemas[name]
+        required = set() if given else set(definition.get("required", ()))
         parts = known[title] = {}
-        for key, below in form["properties"].items():
-            words = _kinds(below)
+        for key, property_schema in definition["properties"].items():
+            traits = _describe_schema(property_schema)
             if given:
                 # The values that an answer may have are as many as there are causes and ways.
-                words = {re.sub(r"'.*'", "text", word) for word in words}
-            parts[given + key] = words | ({"required"} if key in required else set())
-        _forms(form, schemas, given, known)
+                traits = {re.sub(r"'.*'", "text", word) for word in traits}
+            parts[given + key] = traits | ({"required"} if key in required else set())
+        _collect_referenced_schemas(definition, schemas, given, known)
     return known
 
 
-def _kinds(schema: Any) -> set[str]:
+def _describe_schema(schema: Any) -> set[str]:
     """Words about a schema: `text`, `StepRequest`, `[]text` for a list, `[0]text` for a tuple, `{}text` for a map."""
     if "$ref" in schema:
         return {schema["$ref"].rpartition("/")[2]}
     if "anyOf" in schema:
-        return set[str]().union(*map(_kinds, schema["anyOf"]))
+        return set[str]().union(*map(_describe_schema, schema["anyOf"]))
     if "enum" in schema:
         return {f"'{value}'" for value in schema["enum"]}
     if "prefixItems" in schema:
-        places = enumerate(schema["prefixItems"])
-        return {f"[{place}]{word}" for place, item in places for word in _kinds(item)}
+        indexed_items = enumerate(schema["prefixItems"])
+        return {f"[{index}]{word}" for index, item in indexed_items for word in _describe_schema(item)}
     if "items" in schema:
-        return {f"[]{word}" for word in _kinds(schema["items"])}
+        return {f"[]{word}" for word in _describe_schema(schema["items"])}
     if isinstance(schema.get("additionalProperties"), dict):
-        return {f"{{}}{word}" for word in _kinds(schema["additionalProperties"])}
+        return {f"{{}}{word}" for word in _describe_schema(schema["additionalProperties"])}
     bounds = {
         f"{sign}{schema[name]}" for name, sign in (("minimum", ">="), ("maximum", "<=")) if name in schema
     }
@@ -236,45 +244,46 @@ def _kinds(schema: Any) -> set[str]:
     return bounds | {{"string": "text", "boolean": "truth"}.get(kind, kind)}
 
 
-async def api_document(place: Path) -> Any:
+async def fetch_openapi_document(place: Path) -> Any:
     """The OpenAPI document of a node that runs in an empty folder."""
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         token = house.home.get_token_path("reader").read_text().strip()
-        session = unix_session(house.home.socket)
+        session = create_unix_session(house.home.socket)
         session.headers["Authorization"] = f"Bearer {token}"
-        answer = await trio.to_thread.run_sync(lambda: session.get("http://node/openapi.json", timeout=10))
-        return answer.json()
+        response = await trio.to_thread.run_sync(lambda: session.get("http://node/openapi.json", timeout=10))
+        return response.json()
 
 
 # What `--json` prints
 
 
-def _json_page() -> str:
+def _read_json_reference() -> str:
     """The page on `--json` in the checkout whose code runs. Early releases have it directly in `docs`."""
     docs = Path(comity.__file__).parents[2] / "docs"
     page = next(each for each in (docs / "reference" / "json.md", docs / "json.md") if each.exists())
     return page.read_text(encoding="utf-8")
 
 
-def fields_said(command: str) -> set[str]:
+def list_documented_fields(command: str) -> set[str]:
     """The fields in the table of a command."""
-    section = _json_page().partition(f"## `comity {command}`\n")[2].partition("\n## ")[0]
+    section = _read_json_reference().partition(f"## `comity {command}`\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`[^|]+) \|", section, re.MULTILINE)
     return {name for row in rows for name in re.findall(r"`(\w+)`", row)}
 
 
-def json_surface() -> Surface:
+def build_json_surface() -> Surface:
     """The fields that the page on `--json` names. Tests of that page compare it with the commands."""
-    commands = re.findall(r"^## `comity (.+)`$", _json_page(), re.MULTILINE)
+    commands = re.findall(r"^## `comity (.+)`$", _read_json_reference(), re.MULTILINE)
     return {
-        f"comity {each} --json": {f"-> {field}": set() for field in fields_said(each)} for each in commands
+        f"comity {each} --json": {f"-> {field}": set() for field in list_documented_fields(each)}
+        for each in commands
     }
 
 
 # Python
 
 
-def documented(pages: str) -> set[str]:
+def find_documented_names(pages: str) -> set[str]:
     """The Python names of pages, and what is asked of them: `comity.node.client.NodeClient().status`.
 
     A module of which pages import something offers its `__all__`, too. Every public member of a class may be asked
@@ -287,32 +296,36 @@ def documented(pages: str) -> set[str]:
         for module, names in re.findall(r"^from (comity[\w.]*) import (.+)$", code, re.MULTILINE)
         for name in names.split(",")
     }
-    named = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
+    mentioned = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
     used = set(re.findall(r"\.([a-z]\w*)", code))
-    of_package = _offered({"comity.step"})
-    if of_package.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
-        of_package = set()
+    package_exports = _list_module_exports({"comity.step"})
+    if package_exports.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
+        package_exports = set()
     # Programs get these two, and never call them.
-    called = of_package - {"comity.Step", "comity.Version"} | imported | _offered(imported)
+    called = package_exports - {"comity.Step", "comity.Version"} | imported | _list_module_exports(imported)
     paths = set(called)
-    for name in of_package | called | named | _offered(named):
-        value = _found(name)
-        members = _members(value) if isinstance(value, type) else _members(_given(value)) & used
+    for name in package_exports | called | mentioned | _list_module_exports(mentioned):
+        value = _import_object(name)
+        members = (
+            _list_public_members(value)
+            if isinstance(value, type)
+            else _list_public_members(_get_return_type(value)) & used
+        )
         paths |= {f"{name}().{member}" for member in members}
         # Whoever calls builds forms, and reads answers.
-        is_answer = dataclasses.is_dataclass(value) and not name.endswith("Form")
-        paths |= set() if is_answer or name in of_package else {name}
+        is_response = dataclasses.is_dataclass(value) and not name.endswith("Form")
+        paths |= set() if is_response or name in package_exports else {name}
     return paths
 
 
-def _offered(names: set[str]) -> set[str]:
+def _list_module_exports(names: set[str]) -> set[str]:
     modules = {name.rpartition(".")[0] for name in names}
     return {
         f"{each}.{name}" for each in modules for name in getattr(importlib.import_module(each), "__all__", ())
     }
 
 
-def python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
+def build_python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
     """The parameters of names. Those that are gone are left out.
 
     A method that takes `*args` for its overloads has the first that serves the old surface, otherwise its first.
@@ -321,60 +334,64 @@ def python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
     for path in paths:
         name, _, member = path.partition("().")
         try:
-            value = _found(name)
+            value = _import_object(name)
         except (ImportError, AttributeError):
             continue
         if not member:
-            surface[path] = _parameters(value)
-        elif member in _members(_given(value)):
-            held = getattr(_given(value), member, None)
-            use: dict[str, set[str]] = {"()" if inspect.isroutine(held) else "value": set()}
-            dispatches = inspect.isfunction(held) and held.__code__.co_flags & inspect.CO_VARARGS
-            overloads = typing.get_overloads(held) if dispatches else ()
-            forms = [_parameters(form) | use for form in overloads or [held]]
-            serving = (form for form in forms if old and not any(_breaks(old[path], form)))
-            surface[path] = next(serving, forms[0])
+            surface[path] = _describe_parameters(value)
+        elif member in _list_public_members(_get_return_type(value)):
+            attribute = getattr(_get_return_type(value), member, None)
+            use: dict[str, set[str]] = {"()" if inspect.isroutine(attribute) else "value": set()}
+            dispatches = inspect.isfunction(attribute) and attribute.__code__.co_flags & inspect.CO_VARARGS
+            overloads = typing.get_overloads(attribute) if dispatches else ()
+            signatures = [_describe_parameters(signature) | use for signature in overloads or [attribute]]
+            compatible = (
+                signature
+                for signature in signatures
+                if old and not any(_iter_breaking_changes(old[path], signature))
+            )
+            surface[path] = next(compatible, signatures[0])
     return surface
 
 
-def _found(name: str) -> Any:
+def _import_object(name: str) -> Any:
     module, _, last = name.rpartition(".")
     return getattr(importlib.import_module(module), last)
 
 
-def _given(value: Any) -> Any:
+def _get_return_type(value: Any) -> Any:
     """The class of what is there after a call."""
     if isinstance(value, type) or not callable(value):
         return value
     # The types of parameters may be known to type checkers alone.
-    said = getattr(value, "__annotations__", {}).get("return")
-    if not isinstance(said, str):
-        return said
+    annotation = getattr(value, "__annotations__", {}).get("return")
+    if not isinstance(annotation, str):
+        return annotation
     # Comity imports pandas only when it makes a frame.
-    return eval(said, value.__globals__, {"pd": pd})  # noqa: S307  written in our own source
+    return eval(annotation, value.__globals__, {"pd": pd})  # noqa: S307  written in our own source
 
 
-def _members(of: Any) -> set[str]:
+def _list_public_members(of: Any) -> set[str]:
     """The attributes that our classes declare, or set in `__init__`."""
     ours = [each for each in getattr(of, "__mro__", ()) if each.__module__.partition(".")[0] == "comity"]
     names = {name for each in ours for name in (*vars(each), *getattr(each, "__annotations__", ()))}
     for kind in ours:
-        made = vars(kind).get("__init__")
-        stored = dis.get_instructions(made) if inspect.isfunction(made) else ()
+        initializer = vars(kind).get("__init__")
+        stored = dis.get_instructions(initializer) if inspect.isfunction(initializer) else ()
         names |= {step.argval for step in stored if step.opname == "STORE_ATTR"}
     return {name for name in names if not name.startswith("_")}
 
 
-def _parameters(value: Any) -> dict[str, set[str]]:
+def _describe_parameters(value: Any) -> dict[str, set[str]]:
     # An exception is caught, and its parameters are those of Dagster's.
     if not callable(value) or (isinstance(value, type) and issubclass(value, Exception)):
         return {}
     parts: dict[str, set[str]] = {}
-    for place, parameter in enumerate(inspect.signature(value).parameters.values()):
+    for position, parameter in enumerate(inspect.signature(value).parameters.values()):
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) or parameter.name == "self":
             continue
-        words = {"required"} if parameter.default is parameter.empty else set[str]()
-        parts[parameter.name] = words | (
-            set() if parameter.kind is parameter.KEYWORD_ONLY else {f"place-{place}"}
+        traits = {"required"} if parameter.default is parameter.empty else set[str]()
+        parts[parameter.name] = traits | (
+            set() if parameter.kind is parameter.KEYWORD_ONLY else {f"place-{position}"}
         )
     return parts

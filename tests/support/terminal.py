@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from houses import environment
+from in_process_nodes import build_clean_environment
 
-COMMAND_S = 180.0
+COMMAND_TIMEOUT_S = 180.0
 """One command; a Dagster run is the longest."""
-READY_S = 90.0
-ENDS_S = 30.0
-STARTS = {"comity node start": "is ready", "dagster dev": "Serving dagster-webserver"}
+READY_TIMEOUT_S = 90.0
+EXIT_TIMEOUT_S = 30.0
+READY_MESSAGES = {"comity node start": "is ready", "dagster dev": "Serving dagster-webserver"}
 """What stays in the foreground, and what it says when it is ready: whoever types it leaves that terminal to it."""
 
 
@@ -44,62 +44,62 @@ class Terminal:
         if command.startswith("export "):
             self.exported.append(command)
             return ""
-        ready = next((said for start, said in STARTS.items() if command.startswith(start)), "")
+        ready = next((output for start, output in READY_MESSAGES.items() if command.startswith(start)), "")
         if ready and status == 0 and "--detach" not in command:
             return self._start(command, ready)
         if command == "comity node start --detach":
             self.has_detached_node = True
-        ended, said = self._run(command)
-        assert ended == status, f"{command}\nended with status {ended}:\n{said}"
-        return said
+        exit_status, output = self._run(command)
+        assert exit_status == status, f"{command}\nended with status {exit_status}:\n{output}"
+        return output
 
     def _run(self, command: str) -> tuple[int, str]:
         """Run a program to its end. Returns its exit status, and what it said."""
         done = subprocess.run(
-            self._shell(command),
+            self._build_shell_command(command),
             cwd=self.folder,
-            env=_environment(),
+            env=_build_terminal_environment(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
-            timeout=COMMAND_S,
+            timeout=COMMAND_TIMEOUT_S,
         )
         return done.returncode, done.stdout + done.stderr
 
     def _start(self, command: str, ready: str) -> str:
         """Start a program, and wait until it says that it is ready. What it says later goes to its log."""
         with (self.folder / "node.log").open("a") as log:
-            node = self._begin(command, log)
+            node = self._spawn(command, log)
         self.nodes.append(node)
-        said: list[str] = []
-        told = threading.Event()
+        lines: list[str] = []
+        is_ready = threading.Event()
 
         def listen() -> None:
             assert node.stdout is not None
             with node.stdout, (self.folder / "node.log").open("a") as log:
                 for line in node.stdout:
                     log.write(line)
-                    if not told.is_set():
-                        said.append(line)
+                    if not is_ready.is_set():
+                        lines.append(line)
                         if ready in line:
-                            told.set()
+                            is_ready.set()
             # It has ended, or closed its output.
-            told.set()
+            is_ready.set()
 
         self.listeners.append(threading.Thread(target=listen, daemon=True))
         self.listeners[-1].start()
-        told.wait(READY_S)
-        assert said, f"{command}\nsays nothing"
-        assert ready in said[-1], (command, said)
-        return "".join(said)
+        is_ready.wait(READY_TIMEOUT_S)
+        assert lines, f"{command}\nsays nothing"
+        assert ready in lines[-1], (command, lines)
+        return "".join(lines)
 
-    def _begin(self, command: str, log: IO[str]) -> subprocess.Popen[str]:
+    def _spawn(self, command: str, log: IO[str]) -> subprocess.Popen[str]:
         """Start a program that stays, in a session of its own. Its errors go to the log."""
         return subprocess.Popen(
-            self._shell(f"exec {command}"),
+            self._build_shell_command(f"exec {command}"),
             cwd=self.folder,
-            env=_environment(),
+            env=_build_terminal_environment(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=log,
@@ -107,7 +107,7 @@ class Terminal:
             start_new_session=True,
         )
 
-    def _shell(self, command: str) -> list[str]:
+    def _build_shell_command(self, command: str) -> list[str]:
         typed = f"{self.within} {command}" if self.within else command
         return ["bash", "-c", "\n".join(["set -eu", *self.exported, typed])]
 
@@ -121,10 +121,10 @@ class Terminal:
                 os.killpg(node.pid, signal.SIGINT)
         for node in self.nodes:
             try:
-                node.wait(ENDS_S)
+                node.wait(EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 os.killpg(node.pid, signal.SIGKILL)
-                node.wait(ENDS_S)
+                node.wait(EXIT_TIMEOUT_S)
                 assert "exec dagster " in str(node.args), "it does not end as Ctrl-C asks"
         for listener in self.listeners:
             listener.join(30)
@@ -133,7 +133,7 @@ class Terminal:
             self.type("comity node stop")
 
 
-def _environment() -> dict[str, str]:
+def _build_terminal_environment() -> dict[str, str]:
     """Of the own settings nothing but where programs are: those of this environment first."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    return environment(PATH=path, COLUMNS="200", NO_COLOR="1", DAGSTER_DISABLE_TELEMETRY="1")
+    return build_clean_environment(PATH=path, COLUMNS="200", NO_COLOR="1", DAGSTER_DISABLE_TELEMETRY="1")

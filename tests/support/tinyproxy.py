@@ -8,12 +8,12 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from machine_tools import TOOL_S, tool
+from system_tools import TOOL_TIMEOUT_S, require_tool
 
 USER, PASSWORD = "comity", "open-sesame"
 
 
-def tinyproxy_command(
+def build_tinyproxy_command(
     place: Path, port: int, *, listen: str = "127.0.0.1", connect_ports: Sequence[int] = (), idle_s: int = 600
 ) -> list[str]:
     """Write a configuration into a folder, and return the command. The proxy logs to its standard output.
@@ -26,22 +26,22 @@ def tinyproxy_command(
     lines += ["LogLevel Info", *(f"ConnectPort {each}" for each in connect_ports)]
     file = place / f"tinyproxy-{port}.conf"
     file.write_text("\n".join([*lines, ""]))
-    return [tool("tinyproxy", "tinyproxy-bin"), "-d", "-c", str(file)]
+    return [require_tool("tinyproxy", "tinyproxy-bin"), "-d", "-c", str(file)]
 
 
 @contextmanager
-def tinyproxy(place: Path, *, connect_ports: Sequence[int] = (), idle_s: int = 600) -> Generator[int]:
+def run_tinyproxy(place: Path, *, connect_ports: Sequence[int] = (), idle_s: int = 600) -> Generator[int]:
     """Run the proxy, and yield its port."""
     # Both sockets allow reuse, so the proxy can bind the port while this one keeps others from getting it.
-    with socket.socket() as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        port = held.getsockname()[1]
-        command = tinyproxy_command(place, port, connect_ports=connect_ports, idle_s=idle_s)
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        port = reservation.getsockname()[1]
+        command = build_tinyproxy_command(place, port, connect_ports=connect_ports, idle_s=idle_s)
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             try:
                 assert any("Accepting connections" in line for line in process.stdout or ())
                 yield port
             finally:
                 process.kill()
-                process.wait(TOOL_S)
+                process.wait(TOOL_TIMEOUT_S)

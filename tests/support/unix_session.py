@@ -14,7 +14,7 @@ from urllib3.connectionpool import HTTPConnectionPool
 TIMEOUT_S = 10.0
 
 
-def unix_session(path: Path) -> requests.Session:
+def create_unix_session(path: Path) -> requests.Session:
     """A session that keeps no connection: each request opens one."""
 
     class Connection(HTTPConnection):

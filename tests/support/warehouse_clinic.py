@@ -11,7 +11,7 @@ import dagster as dg
 
 import comity
 from comity.dagster_bridge import govern
-from studies import NORTH, Member, on, policy, studies
+from study_coalitions import NORTH, StudyMember, build_asset_rule, build_policy_toml, run_study_harness
 
 CODE = Path(__file__).parent / "warehouses"
 """A small folder to measure."""
@@ -19,7 +19,7 @@ PATIENTS = (
     "create table {s}.patients as select * from (values (1, 'ada@mail.example', 'A', 3),"
     " (2, 'bo@mail.example', 'A', 0), (3, 'cy@mail.example', 'B', 8)) as given (id, email, ward, days)"
 )
-POLICY = policy(
+POLICY = build_policy_toml(
     {
         "*/patients": 'health\ncolumns = { id = "plain", email = "identifier", ward = "plain", days = "plain" }',
         "*/listed/**": 'released\ncolumns = { id = "plain", email = "identifier", ward = "plain", days = "plain" }',
@@ -34,28 +34,34 @@ RULES = (
 forbid(principal, action == Action::"include", resource in DataClass::"released")
 when { resource.column_class == "identifier" };
 """
-    + on("own/pseudonyms", '@mode("restrict") @reason("personal") @obliges("pseudonym(columns=id|email)")')
-    + on("own/groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=ward, rows=2)")')
+    + build_asset_rule(
+        "own/pseudonyms", '@mode("restrict") @reason("personal") @obliges("pseudonym(columns=id|email)")'
+    )
+    + build_asset_rule(
+        "own/groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=ward, rows=2)")'
+    )
 )
 """`listed/*`, and `out/*` and `large/*` if they are made from `patients`, go without `email`."""
 
 
 @contextmanager
-def running_clinic(text: str = POLICY, rules: str = RULES) -> Generator[Member]:
-    with studies() as here:
+def run_warehouse_clinic(text: str = POLICY, rules: str = RULES) -> Generator[StudyMember]:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], text, rules)
+        here.create_coalition("home", [north], text, rules)
         yield north
 
 
-def step(node: Member, **options: Any):
+def open_step(node: StudyMember, **options: Any):
     return comity.step(home=node.home, code_root=CODE, purpose="study", **options)
 
 
-def materialize(node: Member, assets, *, select=None, partition=None, resources=None, **options: Any):
+def materialize_governed(
+    node: StudyMember, assets, *, select=None, partition=None, resources=None, **options: Any
+):
     """Govern assets, and run them in this process."""
-    given = {"home": node.home, "code_root": CODE, "purpose": "study", **options}
-    govern(dg.Definitions(assets=assets, resources=resources), **given)
+    govern_options = {"home": node.home, "code_root": CODE, "purpose": "study", **options}
+    govern(dg.Definitions(assets=assets, resources=resources), **govern_options)
     return dg.materialize(
         assets, selection=select, partition_key=partition, resources=resources, raise_on_error=False
     )

@@ -76,15 +76,15 @@ CLASSIFIER = "License :: OSI Approved :: "
 def test_a_licence_is_accepted_or_the_package_is_named(
     name: str, licences: list[Any], *, accepted: bool
 ) -> None:
-    found = packages.licence_problems([{"name": name, "version": "1.0", "licenses": licences}], RULES)
+    found = packages.find_license_problems([{"name": name, "version": "1.0", "licenses": licences}], RULES)
     assert [each.partition(":")[0] for each in found] == ([] if accepted else [f"{name} 1.0"])
 
 
 @pytest.mark.slow
 def test_the_bill_of_this_environment_is_whole_valid_and_the_same_twice() -> None:
-    bill = packages.bill()
+    bill = packages.generate_sbom()
     text = json.dumps(bill)
-    assert text == json.dumps(packages.bill())
+    assert text == json.dumps(packages.generate_sbom())
     names = {component["name"].lower().replace("_", "-") for component in bill["components"]}
     assert {"libp2p", "dagster", "cedarpy", "pynacl", "wsproto"} <= names
     # Tools of the tests and checks are installed beside and are not brought along.
@@ -138,12 +138,12 @@ def test_advisories_are_found_for_all_packages_and_accepted_until_their_day(
 ) -> None:
     Source.warned = ("django", "msgpack")
     over, holds = ({"OSV-msgpack": {"until": dt.date(year, 1, 1)}} for year in (2025, 9999))
-    assert packages.advisories(source, over) == 1
+    assert packages.check_advisories(source, over) == 1
     assert "OSV-msgpack" in capsys.readouterr().out
     assert Source.asked == set(packages.brought(distributions())) - {"comity"} | {"django"}
     # One package is enough to show that its advisory is accepted.
     monkeypatch.setattr(packages, "brought", lambda _: {"msgpack": set()})
-    assert packages.advisories(source, holds) == 0
+    assert packages.check_advisories(source, holds) == 0
 
 
 def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str) -> None:
@@ -152,9 +152,9 @@ def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str) ->
         # It is bound and does not listen: connections are refused.
         closed.bind(("127.0.0.1", 0))
         silent = f"http://127.0.0.1:{closed.getsockname()[1]}/v1/query"
-        assert packages.advisories("", {}, default=silent) == packages.NOT_CHECKED
-        assert packages.advisories("required", {}, default=source) == 1
-        assert packages.advisories("", {}, default=source) == packages.NOT_CHECKED
-        assert packages.advisories("required", {}, default=silent) == 1
-    assert packages.advisories("off", {}) == packages.NOT_CHECKED
-    assert packages.advisories("yes", {}) == 1
+        assert packages.check_advisories("", {}, default=silent) == packages.NOT_CHECKED_STATUS
+        assert packages.check_advisories("required", {}, default=source) == 1
+        assert packages.check_advisories("", {}, default=source) == packages.NOT_CHECKED_STATUS
+        assert packages.check_advisories("required", {}, default=silent) == 1
+    assert packages.check_advisories("off", {}) == packages.NOT_CHECKED_STATUS
+    assert packages.check_advisories("yes", {}) == 1

@@ -34,7 +34,7 @@ LABELS: dict[Family, str] = {
     "bridge": "Step execution",
 }
 """The labels that distinguish the meanings of a code on the reference page."""
-MET: dict[str, tuple[str, ...]] = {
+COMMON_CODES: dict[str, tuple[str, ...]] = {
     "A step is refused or restricted": (
         "no_authority",
         "purpose_unknown",
@@ -57,7 +57,7 @@ MET: dict[str, tuple[str, ...]] = {
     "The node is not responding": ("node_not_running", "token_wrong"),
 }
 """The codes that people meet most, by what they notice. The page explains these first, and with examples."""
-SHOWN = {
+EXAMPLE_OUTPUTS = {
     "clock": "gave no vote: clinic-south.example (clock)",
     "context_drifted": 'comity/causes: [{"code": "context_drifted"}]',
     "node_not_running": '{"error": {"code": "node_not_running", "message": "no Comity node listens on ..."}}',
@@ -69,17 +69,17 @@ EFFECTS = {
     "restricts": " The outcome is *restrict*: the step may write only part of its output.",
     "explains": " This code is informational and does not affect the outcome.",
 }
-NOBODY = (
+NO_FIXER_VALUES = (
     "no action needed",
     "no one (this intent or record cannot be repaired)",
     "depends on the error",
     "depends on why the upstream output was refused",
 )
 """Those of `who` that name nobody: the page leaves them out of its short entries."""
-IN_TEXT = {"approval", "input", "min_group_rows", "tier"}
+CODES_OUTSIDE_TABLES = {"approval", "input", "min_group_rows", "tier"}
 """Needs and obligations that rules of policies name, or only a node: docs/spec/causes.md explains them outside of its
 tables, or under the local node."""
-HEAD = """\
+INTRODUCTION = """\
 # Error and cause codes
 
 Whenever Comity refuses, restricts, or defers a step, or an operation fails, it reports a reason code. To see the codes
@@ -89,7 +89,7 @@ This page starts with the most common codes, followed by [all other codes](#all-
 a code is not listed here, it was defined by a rule in your own policy. For each code's parameters, see
 [the specification](../spec/causes.md).
 """
-OTHERS = """\
+OTHER_CODES_INTRODUCTION = """\
 ## All other codes
 
 Each entry explains what happened, who can fix it, and how. When a code appears as the cause of a decision, the step is
@@ -100,24 +100,27 @@ each meaning is labeled with one of these categories:
 
 def page() -> str:
     """Return the page: the most common codes, then all others in short. Every code has a heading of its own."""
-    parts = [HEAD]
-    for title, codes in MET.items():
-        parts += [f"## {title}\n", *(part for code in codes for part in _explained(code))]
+    parts = [INTRODUCTION]
+    for title, codes in COMMON_CODES.items():
+        parts += [f"## {title}\n", *(part for code in codes for part in _render_full_entry(code))]
     families = [f"- *{LABELS[family]}:* {FAMILIES[family]}" for family in FAMILIES]
-    parts += [OTHERS, "\n".join(families) + "\n"]
-    met = {code for codes in MET.values() for code in codes}
-    for code, listed in load_catalog().items():
-        if code not in met:
-            parts += [f"### `{code}`\n", *(_short(page, several=len(listed) > 1) for page in listed)]
+    parts += [OTHER_CODES_INTRODUCTION, "\n".join(families) + "\n"]
+    common = {code for codes in COMMON_CODES.values() for code in codes}
+    for code, code_pages in load_catalog().items():
+        if code not in common:
+            parts += [
+                f"### `{code}`\n",
+                *(_render_short_entry(page, several=len(code_pages) > 1) for page in code_pages),
+            ]
     return "\n".join(parts)
 
 
 def specification() -> str:
     """Return docs/spec/causes.md as the code has it now."""
-    return spec_text(SPEC.read_text(encoding="utf-8"))
+    return regenerate_spec_tables(SPEC.read_text(encoding="utf-8"))
 
 
-def spec_text(text: str) -> str:
+def regenerate_spec_tables(text: str) -> str:
     """docs/spec/causes.md with its tables written anew; all else stays."""
     for family, title in TITLES.items():
         before, heading, section = text.partition(f"\n## {title}\n")
@@ -125,52 +128,56 @@ def spec_text(text: str) -> str:
         if "\n|" in section:
             above, _, table = section.partition("\n|")
             below = table.rpartition("|\n")[2]
-            section = f"{above}\n{''.join(_table(family))}{below}"
+            section = f"{above}\n{''.join(_render_spec_table(family))}{below}"
         text = before + heading + section + end + after
     return text
 
 
-def of_family(family: Family) -> list[CatalogEntry]:
+def list_family_pages(family: Family) -> list[CatalogEntry]:
     """The texts of each code of a family, by code."""
-    return [page for listed in load_catalog().values() for page in listed if page.family == family]
+    return [page for code_pages in load_catalog().values() for page in code_pages if page.family == family]
 
 
-def _explained(code: str) -> Iterator[str]:
+def _render_full_entry(code: str) -> Iterator[str]:
     """A code with its example, commands and related codes. If it has other meanings, they follow in short."""
     page, *others = load_catalog()[code]
     yield f"### `{code}`\n"
-    yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
-    if shown := format_example_lines(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
-        yield _block("text", shown)
-    yield _filled(
+    yield _wrap_paragraph(page.meaning + EFFECTS.get(page.effect, ""))
+    if example := format_example_lines(page) or tuple(
+        EXAMPLE_OUTPUTS[key] for key in EXAMPLE_OUTPUTS if key == code
+    ):
+        yield _format_code_block("text", example)
+    yield _wrap_paragraph(
         f"**Who can fix it:** {page.who}. {page.how}" + (" Retrying may help." if page.retryable else "")
     )
     if page.commands:
-        yield _block("sh", page.commands)
+        yield _format_code_block("sh", page.commands)
     if page.related:
-        yield _filled("Related: " + ", ".join(f"[`{other}`](#{other})" for other in page.related) + ".")
-    yield from (_short(other, several=True) for other in others)
+        yield _wrap_paragraph(
+            "Related: " + ", ".join(f"[`{other}`](#{other})" for other in page.related) + "."
+        )
+    yield from (_render_short_entry(other, several=True) for other in others)
 
 
-def _block(language: str, lines: Sequence[str]) -> str:
+def _format_code_block(language: str, lines: Sequence[str]) -> str:
     return "\n".join((f"```{language}", *lines, "```\n"))
 
 
-def _short(page: CatalogEntry, *, several: bool) -> str:
+def _render_short_entry(page: CatalogEntry, *, several: bool) -> str:
     family = f"*{LABELS[page.family]}:* " if several else ""
     effect = "" if page.effect == "refuses" else EFFECTS.get(page.effect, "")
-    who = "" if page.who in NOBODY else f"**Who can fix it:** {page.who}. "
-    return _filled(f"{family}{page.meaning}{effect} {who}{page.how}")
+    who = "" if page.who in NO_FIXER_VALUES else f"**Who can fix it:** {page.who}. "
+    return _wrap_paragraph(f"{family}{page.meaning}{effect} {who}{page.how}")
 
 
-def _table(family: Family) -> Iterator[str]:
+def _render_spec_table(family: Family) -> Iterator[str]:
     """The lines of a table of the specification. Only causes and needs have parameters, and only causes an effect."""
     rows = [["code", "parameters", "effect"]]
-    for page in of_family(family):
-        if page.code in IN_TEXT and family != "node":
+    for page in list_family_pages(family):
+        if page.code in CODES_OUTSIDE_TABLES and family != "node":
             continue
-        always = [f"`{name}`" for name in page.example if name not in page.optional]
-        parameters = ", ".join((*always, *(f"(`{name}`)" for name in page.optional)))
+        required = [f"`{name}`" for name in page.example if name not in page.optional]
+        parameters = ", ".join((*required, *(f"(`{name}`)" for name in page.optional)))
         rows.append([f"`{page.code}`", parameters, page.effect])
     columns = {"cause": 3, "need": 2}.get(family, 1)
     for number, row in enumerate(rows):
@@ -179,6 +186,6 @@ def _table(family: Family) -> Iterator[str]:
             yield "|" + "---|" * columns + "\n"
 
 
-def _filled(text: str) -> str:
+def _wrap_paragraph(text: str) -> str:
     """A paragraph with lines as long as those of other pages."""
     return textwrap.fill(text, 116, break_long_words=False, break_on_hyphens=False) + "\n"

@@ -15,7 +15,7 @@ from comity.node.cli.terminal.command_list import GROUPS
 from comity.node.cli.terminal.errors import EXIT_STATUS_HELP, EXIT_STATUS_MEANINGS
 from comity.node.cli.terminal.options import CommonOptions
 from manual import ROOT
-from manual.markdown import prose, table
+from manual.markdown import escape_prose, format_table
 
 _INTRODUCTION: Final = """\
 # Command reference
@@ -39,7 +39,7 @@ stable, so scripts can rely on it. The `message` and `hint` are human-readable a
   are more, the last line of output shows the value to pass to `--before` to get the next page."""
 _PACKAGES: Final = ("node", "steps", "dagster_bridge")
 _VARIABLE: Final = re.compile(r'^\w+: Final = "COMITY_[A-Z_]+"', re.MULTILINE)
-_FOR_USERS: Final = "Environment variable: "
+_USER_VARIABLE_PREFIX: Final = "Environment variable: "
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![\w-])(--[a-z][a-z-]*|COMITY_[A-Z_]+|__[A-Z_]+)")
 _COMMON: Final = frozenset(CommonOptions.__dataclass_fields__)
 _HEADER: Final = ("Argument or option", "Description")
@@ -53,51 +53,58 @@ def page() -> str:
         for title, group in GROUPS.items()
         for name, line in group.items()
     ]
-    parts = [_INTRODUCTION, table(("Group", "Command", "Description"), lines)]
+    parts = [_INTRODUCTION, format_table(("Group", "Command", "Description"), lines)]
     for title, group in GROUPS.items():
         parts.append(f"## {title}")
         for name in group:
-            parts += _section(f"comity {name}", root.commands[name], "###")
-    common = [_row(param) for param in root.commands["waiting"].params if _is_common(param)]
+            parts += _render_command(f"comity {name}", root.commands[name], "###")
+    common = [
+        _build_parameter_row(param) for param in root.commands["waiting"].params if _is_common_option(param)
+    ]
     statuses = [(str(status), *meaning) for status, meaning in EXIT_STATUS_MEANINGS.items()]
-    parts += ["## Common options", table(_HEADER, common)]
-    parts += ["## Exit status", table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
-    parts += ["## Environment variables", table(("Variable", "Description"), sorted(_variables()))]
+    parts += ["## Common options", format_table(_HEADER, common)]
+    parts += ["## Exit status", format_table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
+    parts += [
+        "## Environment variables",
+        format_table(("Variable", "Description"), sorted(_iter_environment_variables())),
+    ]
     parts.append("`comity exec` sets [additional variables](../exec.md) for the command it runs.")
     return "\n\n".join(parts)
 
 
-def _section(name: str, command: Any, level: str) -> Iterator[str]:
+def _render_command(name: str, command: Any, level: str) -> Iterator[str]:
     """The paragraphs about a command, or about a group and its commands."""
     yield f"{level} {name}"
-    yield from map(_text, command.help.split("\n\n"))
+    yield from map(_format_help_paragraph, command.help.split("\n\n"))
     if hasattr(command, "commands"):
-        for word, subcommand in command.commands.items():
+        for subcommand_name, subcommand in command.commands.items():
             if not subcommand.hidden:
-                yield from _section(f"{name} {word}", subcommand, f"{level}#")
+                yield from _render_command(f"{name} {subcommand_name}", subcommand, f"{level}#")
         return
-    usage = [_usage(param) for param in command.params if param.required or _is_argument(param)]
+    usage = [
+        _format_parameter_usage(param) for param in command.params if param.required or _is_argument(param)
+    ]
     yield f"```text\n{' '.join([name, '[OPTIONS]', *usage])}\n```"
-    if rows := [_row(param) for param in command.params if not _is_common(param)]:
-        yield table(_HEADER, rows)
-    common = ", ".join(f"`{param.opts[0]}`" for param in command.params if _is_common(param))
+    if rows := [_build_parameter_row(param) for param in command.params if not _is_common_option(param)]:
+        yield format_table(_HEADER, rows)
+    common = ", ".join(f"`{param.opts[0]}`" for param in command.params if _is_common_option(param))
     yield f"[Common options](#common-options): {common}."
     yield "Examples:"
     _, *examples, statuses = command.epilog.split("\n\n")
-    yield "\n".join(["```sh", *map(_unmarked, examples), "```"])
+    yield "\n".join(["```sh", *map(_strip_markup, examples), "```"])
     if statuses != EXIT_STATUS_HELP:
-        yield _text(statuses)
+        yield _format_help_paragraph(statuses)
 
 
 def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _is_common(parameter: Any) -> bool:
+def _is_common_option(parameter: Any) -> bool:
     return parameter.name in _COMMON and not _is_argument(parameter)
 
 
-def _usage(parameter: Any) -> str:
+def _format_parameter_usage(parameter: Any) -> str:
     """A parameter as it is typed."""
     if _is_argument(parameter):
         name = str(parameter.metavar or parameter.name.upper())
@@ -109,68 +116,72 @@ def _usage(parameter: Any) -> str:
     names = ", ".join([*parameter.opts[:1], *parameter.secondary_opts[:1]])
     if parameter.is_flag:
         return names
-    return f"{names} {parameter.metavar or ('N' if _range(parameter) else parameter.opts[0].lstrip('-').upper())}"
+    return f"{names} {parameter.metavar or ('N' if _describe_range(parameter) else parameter.opts[0].lstrip('-').upper())}"
 
 
-def _range(parameter: Any) -> str:
-    least, most = parameter.min, parameter.max
-    if least is None:
+def _describe_range(parameter: Any) -> str:
+    minimum, maximum = parameter.min, parameter.max
+    if minimum is None:
         return ""
     return (
-        f"Must be at least {_plain(least)}."
-        if most is None
-        else f"Must be between {_plain(least)} and {_plain(most)}."
+        f"Must be at least {_format_value(minimum)}."
+        if maximum is None
+        else f"Must be between {_format_value(minimum)} and {_format_value(maximum)}."
     )
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     return str(value).removesuffix(".0")
 
 
-def _row(parameter: Any) -> tuple[str, str]:
-    sentences = [_coded(parameter.help), _range(parameter)]
+def _build_parameter_row(parameter: Any) -> tuple[str, str]:
+    sentences = [_format_options_as_code(parameter.help), _describe_range(parameter)]
     if choices := parameter.type_descriptor.choices:
         sentences.append(f"Possible values: {', '.join(f'`{choice}`' for choice in choices)}.")
     if parameter.required:
         sentences.append("Required.")
     elif (default := parameter.default) and not parameter.is_flag:
         values = default if parameter.multiple else [default]
-        sentences.append(f"Defaults to {', '.join(f'`{_plain(value)}`' for value in values)}.")
-    return f"`{_usage(parameter)}`", " ".join(filter(None, sentences))
+        sentences.append(f"Defaults to {', '.join(f'`{_format_value(value)}`' for value in values)}.")
+    return f"`{_format_parameter_usage(parameter)}`", " ".join(filter(None, sentences))
 
 
-def _unmarked(text: str) -> str:
+def _strip_markup(text: str) -> str:
     """A text of the help without its colours."""
     return re.sub(r"\[/?(bold|cyan)\]", "", text).replace("\\[", "[")
 
 
-def _coded(text: str) -> str:
+def _format_options_as_code(text: str) -> str:
     """A text of the help with its options and variables as code."""
-    return _OPTION.sub(lambda match: f"`{match[1]}`" if match[1] else match[0], _unmarked(text))
+    return _OPTION.sub(lambda match: f"`{match[1]}`" if match[1] else match[0], _strip_markup(text))
 
 
-def _text(paragraph: str) -> str:
-    return prose(_coded(paragraph))
+def _format_help_paragraph(paragraph: str) -> str:
+    return escape_prose(_format_options_as_code(paragraph))
 
 
-def _variables() -> Iterator[tuple[str, str]]:
+def _iter_environment_variables() -> Iterator[tuple[str, str]]:
     """The variables that users set: the constants that name one, and whose docstring says so."""
-    named, described = set[str](), set[str]()
+    declared, described = set[str](), set[str]()
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text(encoding="utf-8")
-        for first, then in pairwise(ast.parse(source).body) if _VARIABLE.search(source) else ():
-            if not isinstance(first, ast.AnnAssign) or not (name := _string(first)).startswith("COMITY_"):
+        for statement, next_statement in pairwise(ast.parse(source).body) if _VARIABLE.search(source) else ():
+            if not isinstance(statement, ast.AnnAssign) or not (
+                name := _get_constant_text(statement)
+            ).startswith("COMITY_"):
                 continue
-            named.add(name)
-            if isinstance(then, ast.Expr):
+            declared.add(name)
+            if isinstance(next_statement, ast.Expr):
                 described.add(name)
-                if (text := _string(then).removeprefix(_FOR_USERS)) != _string(then):
+                if (
+                    text := _get_constant_text(next_statement).removeprefix(_USER_VARIABLE_PREFIX)
+                ) != _get_constant_text(next_statement):
                     yield f"`{name}`", text[0].upper() + text[1:]
-    if named != described:
+    if declared != described:
         raise ValueError(
-            f"the constants for these environment variables need a docstring: {sorted(named - described)}"
+            f"the constants for these environment variables need a docstring: {sorted(declared - described)}"
         )
 
 
-def _string(statement: ast.AnnAssign | ast.Expr) -> str:
+def _get_constant_text(statement: ast.AnnAssign | ast.Expr) -> str:
     return str(statement.value.value) if isinstance(statement.value, ast.Constant) else ""

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.steps.exec.intent_file import COMMAND_LINE, PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.tables.formats import CsvSettings
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION = """\
 # Intent file
@@ -27,19 +27,20 @@ _ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 def page() -> str:
     """Return the page."""
     sections = {
-        "Top-level keys": _rows(ProcessPlan),
-        "Input keys": _rows(PlannedInput),
-        "Output keys": _rows(PlannedOutput, CsvSettings),
+        "Top-level keys": _iter_key_rows(ProcessPlan),
+        "Input keys": _iter_key_rows(PlannedInput),
+        "Output keys": _iter_key_rows(PlannedOutput, CsvSettings),
     }
     tables = (
-        f"## {title}\n\n{table(('Key', 'Default', 'Description'), rows)}" for title, rows in sections.items()
+        f"## {title}\n\n{format_table(('Key', 'Default', 'Description'), rows)}"
+        for title, rows in sections.items()
     )
     return "\n\n".join([_INTRODUCTION, *tables])
 
 
-def _rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tuple[str, str, str]]:
+def _iter_key_rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tuple[str, str, str]]:
     """Raises: KeyError: no docstring describes a key."""
-    docstrings = "\n".join(inspect.getdoc(form) or "" for form in (struct, *others))
+    docstrings = "\n".join(inspect.getdoc(struct_type) or "" for struct_type in (struct, *others))
     meanings = dict(_ATTRIBUTE.findall(docstrings))
     for field in msgspec.structs.fields(struct):
         if field.name not in COMMAND_LINE:

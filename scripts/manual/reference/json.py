@@ -28,7 +28,7 @@ from comity.node.client.version_responses import (
     PartitionList,
 )
 from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
-from manual.markdown import prose, table
+from manual.markdown import escape_prose, format_table
 
 _TYPES: Final[Mapping[str, type]] = {
     "why": WhyResponse,
@@ -47,18 +47,18 @@ _TYPES: Final[Mapping[str, type]] = {
     "evidence check": EvidenceCheck,
 }
 """By command: the type of what it prints, or of each entry of the list."""
-PRINTED: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
-LISTS: Final = {"intent list": "newest first", "waiting": "oldest first"}
+OUTPUT_TYPE_NAMES: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
+LIST_ORDERS: Final = {"intent list": "newest first", "waiting": "oldest first"}
 """Commands that print a list, with its order."""
-BESIDE: Final = {
+ALTERNATIVE_TYPES: Final = {
     "node status": ("If the node belongs to several coalitions and you don't specify one", CoalitionStatuses),
     "lineage show": ("If the asset has several partitions and you don't specify one", PartitionList),
     "uses": ("With `--downstream`", DerivedAssetsResponse),
 }
 """Types that a command prints in another case."""
-FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
+INHERITS_FIELDS_FROM: Final = {"waiting": "intent list", "intent show": "intent list"}
 """Commands whose tables leave out the fields of another command."""
-HEAD: Final = """\
+INTRODUCTION: Final = """\
 # JSON output
 
 When you pass `--json`, a command prints a single JSON value on one line. If the command fails, it prints
@@ -76,58 +76,71 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 
 def page() -> str:
     """Return the page."""
-    schemas = build_json_schemas([*_TYPES.values(), *(form for _, form in BESIDE.values())])
-    standings = [(f"`{name}`", STATUS_DESCRIPTIONS[name]) for name in get_args(IntentStatus)]
-    parts = [HEAD, "## Intent statuses", table(("`standing`", "Description"), standings)]
-    for command, form in PRINTED.items():
-        left_out = read_field_descriptions()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}
+    schemas = build_json_schemas(
+        [*_TYPES.values(), *(output_type for _, output_type in ALTERNATIVE_TYPES.values())]
+    )
+    statuses = [(f"`{name}`", STATUS_DESCRIPTIONS[name]) for name in get_args(IntentStatus)]
+    parts = [INTRODUCTION, "## Intent statuses", format_table(("`standing`", "Description"), statuses)]
+    for command, output_type in OUTPUT_TYPE_NAMES.items():
+        inherited = (
+            read_field_descriptions()[OUTPUT_TYPE_NAMES[INHERITS_FIELDS_FROM[command]]]
+            if command in INHERITS_FIELDS_FROM
+            else {}
+        )
         parts += [
             f"## `comity {command}`",
-            _introduction(command, schemas[form]),
-            _fields(schemas, form, left_out),
+            _render_introduction(command, schemas[output_type]),
+            _render_field_table(schemas, output_type, inherited),
         ]
     parts.append("## Types")
-    for form in sorted(schemas.keys() - PRINTED.values()):
-        parts += [f"### {form}", prose(schemas[form]["description"]), _fields(schemas, form)]
+    for output_type in sorted(schemas.keys() - OUTPUT_TYPE_NAMES.values()):
+        parts += [
+            f"### {output_type}",
+            escape_prose(schemas[output_type]["description"]),
+            _render_field_table(schemas, output_type),
+        ]
     return "\n\n".join(parts)
 
 
-def _introduction(command: str, schema: Any) -> str:
-    sentences = [prose(schema["description"])]
-    if command in LISTS:
-        sentences.append(f"The command prints a list of these objects, {LISTS[command]}.")
-    if command in FIELDS_OF:
+def _render_introduction(command: str, schema: Any) -> str:
+    sentences = [escape_prose(schema["description"])]
+    if command in LIST_ORDERS:
+        sentences.append(f"The command prints a list of these objects, {LIST_ORDERS[command]}.")
+    if command in INHERITS_FIELDS_FROM:
         sentences.append(
-            f"The object has the same fields as in `comity {FIELDS_OF[command]}`, plus the following."
+            f"The object has the same fields as in `comity {INHERITS_FIELDS_FROM[command]}`, plus the following."
         )
-    if command in BESIDE:
-        case, form = BESIDE[command]
-        sentences.append(f"{case}, the output type is {_link(form.__name__)} instead.")
+    if command in ALTERNATIVE_TYPES:
+        condition, output_type = ALTERNATIVE_TYPES[command]
+        sentences.append(
+            f"{condition}, the output type is {_format_type_link(output_type.__name__)} instead."
+        )
     return "\n".join(sentences)
 
 
-def _fields(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:
-    schema, words = schemas[form], read_field_descriptions()[form]
+def _render_field_table(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:
+    schema, descriptions = schemas[form], read_field_descriptions()[form]
     names = sorted(
-        (name for name in words if name not in left_out), key=lambda name: name not in schema["required"]
+        (name for name in descriptions if name not in left_out),
+        key=lambda name: name not in schema["required"],
     )
-    rows = [(f"`{name}`", _kind(schema["properties"][name]), words[name]) for name in names]
-    return table(("Field", "Type", "Description"), rows)
+    rows = [(f"`{name}`", _describe_type(schema["properties"][name]), descriptions[name]) for name in names]
+    return format_table(("Field", "Type", "Description"), rows)
 
 
-def _link(form: str) -> str:
-    command = next((command for command, printed in PRINTED.items() if printed == form), "")
+def _format_type_link(form: str) -> str:
+    command = next((command for command, type_name in OUTPUT_TYPE_NAMES.items() if type_name == form), "")
     return f"[{form}](#{f'comity {command}'.replace(' ', '-') if command else form.lower()})"
 
 
-def _kind(schema: Any) -> str:
+def _describe_type(schema: Any) -> str:
     """Return a type in words, with a link if the page has a table for it."""
     if "$ref" in schema:
-        return _link(schema["$ref"].rpartition("/")[2])
+        return _format_type_link(schema["$ref"].rpartition("/")[2])
     if "anyOf" in schema:
-        return " or ".join(map(_kind, schema["anyOf"]))
+        return " or ".join(map(_describe_type, schema["anyOf"]))
     if "items" in schema:
-        return f"list of {_kind(schema['items'])}"
+        return f"list of {_describe_type(schema['items'])}"
     if "additionalProperties" in schema:
-        return f"map of {_kind(schema['additionalProperties'])}"
+        return f"map of {_describe_type(schema['additionalProperties'])}"
     return str(schema.get("type", "string" if "enum" in schema else "any"))

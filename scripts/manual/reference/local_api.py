@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.api.app import build_api_document
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION = """\
 # Local API
@@ -27,7 +27,7 @@ def page() -> str:
     parts = [_INTRODUCTION, "## Conventions", document["info"]["description"].strip()]
     for role in document["tags"]:
         rows = (
-            (f"`{method.upper()} {path}`", operation["summary"] + ".", _query(operation))
+            (f"`{method.upper()} {path}`", operation["summary"] + ".", _format_query_parameters(operation))
             for path, operations in document["paths"].items()
             for method, operation in operations.items()
             if role["name"] in operation["tags"]
@@ -35,12 +35,12 @@ def page() -> str:
         parts += [
             f"## Role `{role['name']}`",
             role["description"],
-            table(("Route", "Description", "Query parameters"), rows),
+            format_table(("Route", "Description", "Query parameters"), rows),
         ]
     return "\n\n".join(parts)
 
 
-def _query(operation: dict[str, Any]) -> str:
+def _format_query_parameters(operation: dict[str, Any]) -> str:
     return ", ".join(
         f"`{param['name']}`" for param in operation.get("parameters", ()) if param["in"] == "query"
     )

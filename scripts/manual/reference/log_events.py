@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.telemetry import log_lines
 from comity.node.telemetry.log_catalog import COMMON_FIELDS, EVENTS
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION = """\
 # Log events
@@ -17,7 +17,7 @@ The log never contains record bodies, tokens, keys, or values from your tables. 
 
 def page() -> str:
     """Return the page."""
-    common = table(("field", "meaning"), ((f"`{name}`", text) for name, text in COMMON_FIELDS.items()))
+    common = format_table(("field", "meaning"), ((f"`{name}`", text) for name, text in COMMON_FIELDS.items()))
     parts = [_INTRODUCTION, "## Common fields", common]
     for heading, events in EVENTS.items():
         rows = (
@@ -29,11 +29,11 @@ def page() -> str:
             )
             for event in events
         )
-        parts += [f"## {heading}", table(("event", "level", "fields", "meaning"), rows)]
-    return "\n\n".join([*parts, "## Limits", table(("limit", "value"), _limits())])
+        parts += [f"## {heading}", format_table(("event", "level", "fields", "meaning"), rows)]
+    return "\n\n".join([*parts, "## Limits", format_table(("limit", "value"), _build_limit_rows())])
 
 
-def _limits() -> list[tuple[str, str]]:
+def _build_limit_rows() -> list[tuple[str, str]]:
     per_minute, per_second = 60 / log_lines.PEER_LINE_EVERY_S, 1 / log_lines.EVENT_LINE_EVERY_S
     return [
         ("length of a value", f"{log_lines.TEXT_MAX:,} characters; invisible characters are escaped"),

@@ -6,7 +6,7 @@ from comity.node.api.metrics_routes import CONNECTIONS_MAX
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, OTHER, Metrics
 from comity.node.telemetry.metrics_at_scrape import SCRAPE_CACHE_S
 from comity.node.telemetry.metrics_catalog import GROUPS, PROCESS_METRICS
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION = """\
 # Metrics
@@ -36,7 +36,7 @@ def page() -> str:
         )
         parts += [
             f"## {heading}",
-            table(("metric", "type", "labels", "meaning", "when to investigate"), rows),
+            format_table(("metric", "type", "labels", "meaning", "when to investigate"), rows),
         ]
     process = ", ".join(f"`{name}`" for name in PROCESS_METRICS)
     limits = (
@@ -48,4 +48,4 @@ def page() -> str:
         ("concurrent connections to the metrics port", str(CONNECTIONS_MAX)),
     )
     parts += [f"On Linux, the node also exposes the standard process metrics, such as\n{process}."]
-    return "\n\n".join([*parts, "## Limits", table(("limit", "value"), limits)])
+    return "\n\n".join([*parts, "## Limits", format_table(("limit", "value"), limits)])

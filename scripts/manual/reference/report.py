@@ -8,46 +8,49 @@ from itertools import pairwise
 
 from comity.node.audit.rows import OUTCOMES, ReportRow
 from comity.node.audit.templates import load_templates
-from manual.markdown import prose, table
+from manual.markdown import escape_prose, format_table
 
-HEAD = """\
+INTRODUCTION = """\
 # Audit report tables
 
 This page describes the contents of `decisions.csv` and `decisions.jsonl`, two of the files that `comity audit` writes,
 and lists the available compliance templates. To learn how to create and verify a report, see [Audit](../audit.md)."""
 
-TEMPLATES = """\
+TEMPLATES_INTRODUCTION = """\
 Pass `--template NAME` to add a table to `report.html` that lists each requirement of a law or review framework next to
 what the records can and cannot show. A template does not change which rows are included, and it is not legal advice."""
 
 
 def page() -> str:
     """Return the page."""
-    words = _field_words()
+    descriptions = _read_field_docstrings()
     laws = [(f"`{name}`", law.title, law.applies) for name, law in load_templates().items()]
     parts = (
-        HEAD,
+        INTRODUCTION,
         "## Rows",
-        *map(prose, (inspect.getdoc(ReportRow) or "").split("\n\n")),
+        *map(escape_prose, (inspect.getdoc(ReportRow) or "").split("\n\n")),
         "## Columns",
-        table(
-            ("Column", "Description"), [(f"`{name}`", words[name]) for name in ReportRow.__struct_fields__]
+        format_table(
+            ("Column", "Description"),
+            [(f"`{name}`", descriptions[name]) for name in ReportRow.__struct_fields__],
         ),
         "## Outcomes",
-        table(("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]),
+        format_table(
+            ("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]
+        ),
         "## Templates",
-        prose(TEMPLATES),
-        table(("`--template`", "Law or guidance", "Applicability"), laws),
+        escape_prose(TEMPLATES_INTRODUCTION),
+        format_table(("`--template`", "Law or guidance", "Applicability"), laws),
     )
     return "\n\n".join(parts)
 
 
-def _field_words() -> dict[str, str]:
+def _read_field_docstrings() -> dict[str, str]:
     """Return the words that stand below each field of a row in the source."""
-    (form,) = ast.parse(inspect.getsource(ReportRow)).body
+    (class_node,) = ast.parse(inspect.getsource(ReportRow)).body
     meanings: dict[str, str] = {}
-    for stated, after in pairwise(ast.iter_child_nodes(form)):
-        match stated, after:
+    for statement, next_statement in pairwise(ast.iter_child_nodes(class_node)):
+        match statement, next_statement:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
                 meanings[name] = text
             case _:

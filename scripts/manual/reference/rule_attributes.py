@@ -24,7 +24,7 @@ from comity.node.coalition.policy_file_keys import (
 )
 from comity.node.messages.catalog import Family, find_catalog_entry
 from comity.protocol.decision_inputs.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION: Final = """\
 # Rule attributes and policy keys
@@ -33,9 +33,14 @@ This page lists the actions, entities, attributes, and annotations that you can 
 keys in `policy.toml` and `taxonomy.toml`. See [policies](../policies.md) for an introduction to these files, the
 [cookbook](../rules.md) for example rules, and the [specification](../spec/policy.md) for the formal definition of the
 language."""
-_OWNERS: Final = {"Subject": "principal", "Asset": "resource", "Column": "resource", "Facts": "context"}
+_RULE_VARIABLES: Final = {
+    "Subject": "principal",
+    "Asset": "resource",
+    "Column": "resource",
+    "Facts": "context",
+}
 """The variable through which a rule reads the attributes of each type."""
-_FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
+_POLICY_STRUCTS: Final[tuple[type[msgspec.Struct], ...]] = (
     PolicyFile,
     AssetEntry,
     PurposeEntry,
@@ -44,7 +49,7 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
     TableEntry,
     ClassEntry,
 )
-_GROUPS: Final = {
+_GROUP_SIZE_EXAMPLES: Final = {
     "min_count": "min_count(column=persons, least=5)",
     "min_group_rows": (
         "min_group_rows(rows=5), optionally with column=ward (or several columns) and distinct=patient_id"
@@ -57,58 +62,62 @@ def page() -> str:
     schema = read_cedar_schema()
     actions = re.findall(r'^// (.*)\naction "(\w+)".*resource: \[(\w+)\]', schema, re.MULTILINE)
     entities = re.findall(r"^// (.*)\nentity (\w+)", schema, re.MULTILINE)
-    obligations = ((code, (EXAMPLES | _GROUPS)[code]) for code in (*VALUE_OBLIGATIONS, *COUNT_OBLIGATIONS))
+    obligations = (
+        (code, (EXAMPLES | _GROUP_SIZE_EXAMPLES)[code]) for code in (*VALUE_OBLIGATIONS, *COUNT_OBLIGATIONS)
+    )
     parts = (
         _INTRODUCTION,
         "## Actions",
-        table(
+        format_table(
             ("Action", "Resource", "Description"),
             ((f'`Action::"{a}"`', f"`{on}`", meaning) for meaning, a, on in actions),
         ),
         "## Entities",
-        table(("Entity", "Description"), ((f"`{name}`", meaning) for meaning, name in entities)),
+        format_table(("Entity", "Description"), ((f"`{name}`", meaning) for meaning, name in entities)),
         "## Attributes",
-        table(("Attribute", "Applies to", "Type", "Description"), _attributes(schema)),
+        format_table(("Attribute", "Applies to", "Type", "Description"), _iter_attribute_rows(schema)),
         "## Annotations",
-        table(
+        format_table(
             ("Annotation", "Required on", "Value"),
-            ((f"`@{name}`", *_annotation(name)) for name in ANNOTATIONS),
+            ((f"`@{name}`", *_describe_annotation(name)) for name in ANNOTATIONS),
         ),
         "## Requirements",
         (
             "A `defer` rule lists its requirements in `@needs`. The rule's condition must check the attribute that"
             " changes when the requirement is met. Otherwise, the step is deferred indefinitely."
         ),
-        table(("Requirement", "Attribute", "Description"), map(_need, CONTEXT_FACT_BY_NEED)),
+        format_table(
+            ("Requirement", "Attribute", "Description"), map(_build_requirement_row, CONTEXT_FACT_BY_NEED)
+        ),
         "## Obligations",
-        table(
+        format_table(
             ("Obligation", "Example", "Description"),
             (
-                (f"`{code}`", _with_code(example), _meaning(code, "obligation"))
+                (f"`{code}`", _format_example(example), _get_code_meaning(code, "obligation"))
                 for code, example in obligations
             ),
         ),
         '<a id="keys-of-the-files"></a>',
         "## Policy and taxonomy keys",
-        *map(_keys, _FORMS),
+        *map(_render_key_section, _POLICY_STRUCTS),
     )
     return "\n\n".join(parts)
 
 
-def _attributes(schema: str) -> Iterator[tuple[str, ...]]:
+def _iter_attribute_rows(schema: str) -> Iterator[tuple[str, ...]]:
     for kind, body in re.findall(r"^(?:entity|type) (\w+)[^;{]*\{(.*?)^\}", schema, re.MULTILINE | re.DOTALL):
         for line in body.strip().splitlines():
             declared, meaning = line.split("// ")
             name, of_type = declared.strip(" ,").split(": ")
             yield (
-                f"`{_OWNERS[kind]}.{name}`",
+                f"`{_RULE_VARIABLES[kind]}.{name}`",
                 "the step" if kind == "Facts" else f"`{kind}`",
                 f"`{of_type}`",
                 meaning,
             )
 
 
-def _annotation(name: str) -> tuple[str, str]:
+def _describe_annotation(name: str) -> tuple[str, str]:
     return {
         "id": ("every rule", "A name for the rule. It must be unique within the file."),
         "mode": ("every `forbid`", f"One of {', '.join(f'`{mode}`' for mode in MODES)}."),
@@ -121,33 +130,33 @@ def _annotation(name: str) -> tuple[str, str]:
     }[name]
 
 
-def _need(code: str) -> tuple[str, ...]:
+def _build_requirement_row(code: str) -> tuple[str, ...]:
     explanation = find_catalog_entry(code, "need")
     parameters = ", ".join(f"{name}=..." for name in (explanation.example if explanation is not None else ()))
     return (
         f"`{code}({parameters})`" if parameters else f"`{code}`",
         f"`context.{CONTEXT_FACT_BY_NEED[code]}`",
-        _meaning(code, "need"),
+        _get_code_meaning(code, "need"),
     )
 
 
-def _meaning(code: str, family: Family) -> str:
+def _get_code_meaning(code: str, family: Family) -> str:
     explanation = find_catalog_entry(code, family)
     if explanation is None:
         raise LookupError(f"the cause catalog has no entry for the {family} {code}")
     return explanation.meaning
 
 
-def _with_code(example: str) -> str:
+def _format_example(example: str) -> str:
     return re.sub(r"\w+\([^)]*\)|\w+=\w+", r"`\g<0>`", example)
 
 
-def _keys(form: type[msgspec.Struct]) -> str:
+def _render_key_section(form: type[msgspec.Struct]) -> str:
     """Return the section for one table of a file. The docstring of its form has to describe every key."""
     title, attributes = inspect.cleandoc(form.__doc__ or "").split("\n\nAttributes:\n")
-    described = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", attributes, re.MULTILINE))
+    descriptions = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", attributes, re.MULTILINE))
     rows = (
-        (f"`{field.name}`", "yes" if field.required else "no", described[field.name])
+        (f"`{field.name}`", "yes" if field.required else "no", descriptions[field.name])
         for field in msgspec.structs.fields(form)
     )
-    return f"### {title.removesuffix('.')}\n\n{table(('Key', 'Required', 'Description'), rows)}"
+    return f"### {title.removesuffix('.')}\n\n{format_table(('Key', 'Required', 'Description'), rows)}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 
 from comity.node.node_dir.config import PEERS_MAX, Setting, iter_settings
-from manual.markdown import table
+from manual.markdown import format_table
 
 _INTRODUCTION = """\
 # Settings
@@ -22,11 +22,11 @@ def page() -> str:
     parts = [_INTRODUCTION]
     for name, keys in groupby(iter_settings(), lambda setting: setting.table):
         parts += [f"## `[{name}]`" if name else "## Top level"]
-        parts += [table(("Key", "Type", "Default", "Description"), map(_row, keys))]
+        parts += [format_table(("Key", "Type", "Default", "Description"), map(_build_setting_row, keys))]
     return "\n\n".join([*parts, f"The `[peers]` table can list at most {PEERS_MAX} nodes."])
 
 
-def _row(setting: Setting) -> tuple[str, ...]:
+def _build_setting_row(setting: Setting) -> tuple[str, ...]:
     default = "required" if setting.is_required else f"`{setting.default}`" if setting.default else "not set"
     example = f" Example: `{setting.example}`." if setting.example else ""
     return f"`{setting.key}`", setting.allowed_values, default, setting.description + example

@@ -24,14 +24,23 @@ from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
-from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World, key, taxonomy_body
+from memory_coalition import (
+    BOARD,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    MemoryCoalition,
+    build_taxonomy_body,
+    derive_test_key,
+)
 
 DPO = "data-protection-officer"
 APPROVER = "operator/dpo"
 ASSETS = (f"{INSTITUTE}/**",)
 
 
-def held(world: World, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any]]:
+def held(world: MemoryCoalition, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any]]:
     """Records as an ask that relies on exactly these would bring them."""
     holdings = world[INSTITUTE].holdings
     assert not holdings.admit(records).rejected
@@ -39,7 +48,9 @@ def held(world: World, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any
     return {i: record for i, record in found.items() if record is not None}
 
 
-def read(world: World, last: SignedRecord, *above: SignedRecord, t: int = START) -> CredentialChain | Finding:
+def read(
+    world: MemoryCoalition, last: SignedRecord, *above: SignedRecord, t: int = START
+) -> CredentialChain | Finding:
     return verify_credential_chain(
         last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t
     )
@@ -51,14 +62,14 @@ def code_of(finding: object) -> str:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
 # Chains
 
 
-def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world: World) -> None:
+def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world: MemoryCoalition) -> None:
     link = world[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
     assert code_of(read(world, link, t=START - 1)) == "credential_early"
     assert isinstance(read(world, link, t=START), CredentialChain)
@@ -66,7 +77,7 @@ def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world
     assert code_of(read(world, link, t=START + 10)) == "credential_expired"
 
 
-def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: World) -> None:
+def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: MemoryCoalition) -> None:
     """Each link's time is looked at, also where the one below could not have been narrowed to it."""
     institute = world[INSTITUTE]
     lead = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
@@ -77,7 +88,7 @@ def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: World) -> None
     assert code_of(read(world, below, lead, t=START + 10)) == "credential_expired"
 
 
-def chain_of(world: World, links: int) -> list[SignedRecord]:
+def chain_of(world: MemoryCoalition, links: int) -> list[SignedRecord]:
     institute = world[INSTITUTE]
     records: list[SignedRecord] = []
     for number in range(links):
@@ -86,19 +97,19 @@ def chain_of(world: World, links: int) -> list[SignedRecord]:
     return records[::-1]
 
 
-def test_a_chain_has_at_most_so_many_links(world: World) -> None:
+def test_a_chain_has_at_most_so_many_links(world: MemoryCoalition) -> None:
     found = read(world, *chain_of(world, CHAIN_MAX))
     assert isinstance(found, CredentialChain)
     assert len(found.links) == CHAIN_MAX
     assert code_of(read(world, *chain_of(world, CHAIN_MAX + 1))) == "credential_chain_long"
 
 
-def test_only_a_credential_is_a_link(world: World) -> None:
+def test_only_a_credential_is_a_link(world: MemoryCoalition) -> None:
     record = world[INSTITUTE].certificate
     assert code_of(read(world, record)) == "credential_wrong"
 
 
-def test_a_missing_link_is_named(world: World) -> None:
+def test_a_missing_link_is_named(world: MemoryCoalition) -> None:
     lead, agent = chain_of(world, 2)[::-1]
     held(world, lead)
     found = read(world, agent)
@@ -109,7 +120,7 @@ def test_a_missing_link_is_named(world: World) -> None:
 
 def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     """A key that the organization had under another epoch roots nothing from then on."""
-    world, other = World(), World((BOARD, NORTH, SOUTH))
+    world, other = MemoryCoalition(), MemoryCoalition((BOARD, NORTH, SOUTH))
     link = world[INSTITUTE].credential("operator/a")
     relied = held(world, link)
     here, there = world[INSTITUTE].holdings.epoch, other[NORTH].holdings.epoch
@@ -120,7 +131,7 @@ def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     )
 
 
-def test_credential_that_a_node_signed_roots_nothing(world: World) -> None:
+def test_credential_that_a_node_signed_roots_nothing(world: MemoryCoalition) -> None:
     """A certificate vouches for a node's key and is no link: only organizations and holders delegate."""
     institute = world[INSTITUTE]
     own = next(iter(held(world, institute.credentials["automation/main"][1]).values())).body
@@ -137,13 +148,13 @@ def test_an_authority_class_is_issued_by_those_whom_the_taxonomy_names(
     issuers: tuple[str, ...], code: str | None
 ) -> None:
     body = Taxonomy(salt=sha256(b"t"), classes=(AuthorityClass("data-steward", 600_000, issuers=issuers),))
-    world = World(taxonomy=body)
+    world = MemoryCoalition(taxonomy=body)
     found = read(world, world[INSTITUTE].credential("operator/a"))
     assert code is None if isinstance(found, CredentialChain) else code_of(found) == code
     assert isinstance(found, CredentialChain) == (code is None)
 
 
-def test_every_class_of_a_root_is_published(world: World) -> None:
+def test_every_class_of_a_root_is_published(world: MemoryCoalition) -> None:
     link = world[INSTITUTE].credential("operator/a", classes=("data-steward", "invented"))
     found = read(world, link)
     assert code_of(found) == "authority_class_unknown"
@@ -154,7 +165,7 @@ ABOVE = Credential(
     salt=NO_SALT,
     subject=f"spiffe://{INSTITUTE}/operator/lead",
     subject_kind="person",
-    key=key("lead").public_key,
+    key=derive_test_key("lead").public_key,
     classes=("a", "b"),
     actions=("materialize",),
     assets=(f"{INSTITUTE}/plain/**",),
@@ -222,7 +233,7 @@ def test_a_pattern_may_lie_within_any_of_those_above() -> None:
     ],
 )
 def test_each_bound_of_a_credential_is_named(
-    world: World,
+    world: MemoryCoalition,
     changes: dict[str, Any],
     action: str,
     asset: str,
@@ -239,7 +250,9 @@ def test_each_bound_of_a_credential_is_named(
 # Launch tickets
 
 
-def ticketed(world: World, intent: SignedRecord, *tickets: SignedRecord, who: str, t: int = START) -> Any:
+def ticketed(
+    world: MemoryCoalition, intent: SignedRecord, *tickets: SignedRecord, who: str, t: int = START
+) -> Any:
     chain = read(world, world[INSTITUTE].credentials[who][1])
     assert isinstance(chain, CredentialChain)
     verified = held(world, intent)[intent.id]
@@ -267,7 +280,7 @@ def ticketed(world: World, intent: SignedRecord, *tickets: SignedRecord, who: st
     ],
 )
 def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
-    world: World, changes: dict[str, Any], code: str | None, bound: str | None
+    world: MemoryCoalition, changes: dict[str, Any], code: str | None, bound: str | None
 ) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
@@ -290,7 +303,7 @@ def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
         assert found.cause.parameters.get("bound") == bound
 
 
-def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: World) -> None:
+def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     intent = institute.intent("plain/a", who="operator/a")
@@ -300,28 +313,28 @@ def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: World) -> No
     assert code_of(ticketed(world, intent, *wrong, who="operator/a")) == "ticket_bound"
 
 
-def test_a_ticket_of_somebody_else_is_none(world: World) -> None:
+def test_a_ticket_of_somebody_else_is_none(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     institute.credential("operator/b")
     intent = institute.intent("plain/a", who="operator/a")
-    world.tell(institute.credentials["operator/b"][1])
+    world.distribute_records(institute.credentials["operator/b"][1])
     other = institute.ticket("operator/b", ["plain/a"])
     found = ticketed(world, intent, other, who="operator/a")
     assert code_of(found) == "ticket_missing"
     assert found.mode is OutcomeKind.DEFER
 
 
-def test_what_a_holder_signed_besides_is_no_ticket(world: World) -> None:
+def test_what_a_holder_signed_besides_is_no_ticket(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a", actions=("materialize", "approve"))
     intent = institute.intent("plain/a", who="operator/a")
-    world.tell(institute.credentials["operator/a"][1])
+    world.distribute_records(institute.credentials["operator/a"][1])
     approval = institute.approve("operator/a", intent)
     assert code_of(ticketed(world, intent, approval, who="operator/a")) == "ticket_missing"
 
 
-def test_only_automation_under_the_intents_own_key_needs_no_ticket(world: World) -> None:
+def test_only_automation_under_the_intents_own_key_needs_no_ticket(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     cases = (
         ("automation/own", "automation", "node/n1", None),
@@ -341,7 +354,7 @@ class Asked:
     """An intent of the institute that waits for the word of South's officer."""
 
     def __init__(self, *assets: str) -> None:
-        self.world = World()
+        self.world = MemoryCoalition()
         self.intent = self.world[INSTITUTE].intent(*(assets or ("pooled",)), run="asked")
         self.officer()
 
@@ -478,4 +491,4 @@ def test_approvals_of_several_are_all_told(asked: Asked) -> None:
     second = asked.world[SOUTH].approve("operator/two", asked.intent)
     stale = asked.world[SOUTH].approve(APPROVER, asked.intent, not_after=START)
     assert asked.approvals(first, second, stale) == (frozenset({DPO, "data-steward"}), ["expired"])
-    assert {entry.name for entry in taxonomy_body().classes} >= {DPO, "data-steward"}
+    assert {entry.name for entry in build_taxonomy_body().classes} >= {DPO, "data-steward"}

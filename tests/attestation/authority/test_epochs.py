@@ -31,13 +31,22 @@ from comity.protocol.serialization.envelope import (
     build_body_reference,
     encode_header,
 )
-from specimens import SALT, T0, Pen, digest, key, specimens
+from sample_records import (
+    SALT,
+    T0,
+    SampleSigner,
+    build_sample_records,
+    derive_sample_digest,
+    derive_sample_key,
+)
 
 A, B, C, D = "a.example", "b.example", "c.example", "d.example"
 
 
 def member(name: str, *keys: str, namespaces: tuple[str, ...] = ()) -> Member:
-    return Member(name, tuple(key(k).public_key for k in keys or (name,)), namespaces or (name,))
+    return Member(
+        name, tuple(derive_sample_key(k).public_key for k in keys or (name,)), namespaces or (name,)
+    )
 
 
 def body_of(*members: Member, **changes: Any) -> Epoch:
@@ -48,10 +57,10 @@ def body_of(*members: Member, **changes: Any) -> Epoch:
         certificate="unanimous",
         members=members,
         suites=("ed25519",),
-        engines=(digest("engine"),),
-        vectors=digest("vectors"),
-        taxonomy=digest("taxonomy"),
-        policies=(digest("policy"),),
+        engines=(derive_sample_digest("engine"),),
+        vectors=derive_sample_digest("vectors"),
+        taxonomy=derive_sample_digest("taxonomy"),
+        policies=(derive_sample_digest("policy"),),
     )
     return msgspec.structs.replace(body, **changes)
 
@@ -60,10 +69,10 @@ def signed(
     body: Epoch, *signers: str, author: str = A, pen: str | None = None, **header: Any
 ) -> SignedRecord:
     """An epoch signed by exactly these keys."""
-    record = Pen(author, pen or author).write("epoch", body, T0, **header)
+    record = SampleSigner(author, pen or author).write("epoch", body, T0, **header)
     for name in signers:
-        record = add_signature(record, key(name))
-    wanted = {key(name).key_id for name in signers}
+        record = add_signature(record, derive_sample_key(name))
+    wanted = {derive_sample_key(name).key_id for name in signers}
     return assemble_record(
         record.header_bytes, record.body_bytes, tuple(s for s in record.signatures if s.key in wanted)
     )
@@ -135,7 +144,7 @@ def test_a_genesis_is_signed_by_all() -> None:
     assert list(state.members) == [A, B, C]
     assert not state.has_single_member
     assert verify_genesis(genesis(A)).has_single_member
-    assert verify_genesis(specimens()["epoch"]).quorum == 2
+    assert verify_genesis(build_sample_records()["epoch"]).quorum == 2
 
 
 @pytest.mark.parametrize("missing", [A, B, C])
@@ -155,7 +164,8 @@ def test_a_signature_by_a_key_of_no_member_is_refused() -> None:
 def test_a_forged_signature_is_refused() -> None:
     record = genesis(A, B)
     forged = tuple(
-        type(s)(s.key, s.suite, bytes(64)) if s.key == key(B).key_id else s for s in record.signatures
+        type(s)(s.key, s.suite, bytes(64)) if s.key == derive_sample_key(B).key_id else s
+        for s in record.signatures
     )
     refused(assemble_record(record.header_bytes, record.body_bytes, forged), "signature_wrong")
 
@@ -176,11 +186,11 @@ def test_the_author_of_an_epoch_is_a_member_that_signed(author: str, pen: str) -
 
 def test_an_epoch_rests_on_no_authority() -> None:
     body = body_of(member(A), member(B))
-    refused(signed(body, A, B, authority=digest("certificate")), "author_wrong")
+    refused(signed(body, A, B, authority=derive_sample_digest("certificate")), "author_wrong")
 
 
 def test_a_genesis_has_no_predecessor() -> None:
-    refused(genesis(A, B, previous=digest("before")), "epoch_wrong")
+    refused(genesis(A, B, previous=derive_sample_digest("before")), "epoch_wrong")
     refused(signed(body_of(member(A)), A, coalition=FIRST.id, number=1), "epoch_wrong")
 
 
@@ -189,7 +199,7 @@ def test_a_genesis_is_not_a_ballots() -> None:
 
 
 def test_another_kind_is_no_epoch() -> None:
-    vote = specimens()["vote"]
+    vote = build_sample_records()["vote"]
     refused(vote, "epoch_wrong")
     refused(vote, "epoch_wrong", FIRST)
 
@@ -241,7 +251,7 @@ def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
     ids=["identity", "short", "suite"],
 )
 def test_a_key_that_is_not_admissible_is_refused(bad: PublicKey, reason: str) -> None:
-    refused(signed(body_of(Member(A, (key(A).public_key, bad), (A,))), A), reason)
+    refused(signed(body_of(Member(A, (derive_sample_key(A).public_key, bad), (A,))), A), reason)
 
 
 def test_a_key_is_of_a_suite_that_the_epoch_accepts() -> None:
@@ -283,7 +293,7 @@ def test_who_leaves_may_write_the_epoch_without_it() -> None:
 def test_a_member_changes_its_key_with_the_old_and_the_new() -> None:
     body = body_of(member(A, "a2"), member(B), member(C))
     assert verify_successor(FIRST, after(FIRST, body, A, "a2", B, C)).get_organization_key_ids(A) == {
-        key("a2").key_id
+        derive_sample_key("a2").key_id
     }
     refused(after(FIRST, body, "a2", B, C, pen="a2"), "epoch_unsigned", FIRST)
     refused(after(FIRST, body, A, B, C), "epoch_unsigned", FIRST)
@@ -293,12 +303,16 @@ def test_a_successor_names_its_predecessor() -> None:
     body = body_of(member(A), member(B), member(C))
     assert verify_successor(FIRST, after(FIRST, body, A, B, C)).number == 1
     wrong: dict[str, dict[str, Any]] = {
-        "epoch_foreign": {"coalition": digest("another")},
+        "epoch_foreign": {"coalition": derive_sample_digest("another")},
         "epoch_wrong": {"number": 2},
     }
     for reason, header in wrong.items():
         refused(after(FIRST, body, A, B, C, **header), reason, FIRST)
-    refused(after(FIRST, body_of(*body.members, previous=digest("x")), A, B, C), "epoch_wrong", FIRST)
+    refused(
+        after(FIRST, body_of(*body.members, previous=derive_sample_digest("x")), A, B, C),
+        "epoch_wrong",
+        FIRST,
+    )
 
 
 def test_a_genesis_is_no_successor() -> None:
@@ -324,7 +338,7 @@ def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
     other = verify_genesis(genesis(A, B, C, coalition_name="other"))
     body = body_of(member(A), member(B), member(C), member(D))
     there, here = after(other, body, A, B, C, D), after(FIRST, body, A, B, C)
-    stolen = next(s for s in there.signatures if s.key == key(D).key_id)
+    stolen = next(s for s in there.signatures if s.key == derive_sample_key(D).key_id)
     record = assemble_record(here.header_bytes, here.body_bytes, tuple(sorted((*here.signatures, stolen))))
     refused(record, "signature_wrong", FIRST)
 
@@ -364,7 +378,7 @@ def test_what_stands_has_one_order_one_writer_each_and_overlapping_quorums(
 
 
 def with_ballots(*members: Member, **changes: Any) -> Epoch:
-    keys = tuple(key(f"{m.id}/node").public_key for m in members)
+    keys = tuple(derive_sample_key(f"{m.id}/node").public_key for m in members)
     fields = {"ballot_keys": keys, "critical": ("ballot_keys",), **changes}
     return body_of(*members, **fields)
 
@@ -377,7 +391,7 @@ def commits(record: SignedRecord, *members: str, ballot: int = 7, **changes: Any
     """Commits by the members' nodes, in the order of the members."""
     header = {"coalition": BALLOTING.coalition, "subject": (record.id,), **changes}
     body = Commit(SALT, header.pop("previous", BALLOTING.id), ballot, header.pop("epoch", record.id))
-    return tuple(Pen(name, f"{name}/node").write("commit", body, T0, **header) for name in members)
+    return tuple(SampleSigner(name, f"{name}/node").write("commit", body, T0, **header) for name in members)
 
 
 def next_one(*signers: str, members: tuple[Member, ...] = (), **changes: Any) -> SignedRecord:
@@ -388,11 +402,11 @@ def next_one(*signers: str, members: tuple[Member, ...] = (), **changes: Any) ->
 @pytest.mark.parametrize(
     "changes",
     [
-        {"ballot_keys": (key("x").public_key,)},
+        {"ballot_keys": (derive_sample_key("x").public_key,)},
         {"critical": ()},
-        {"ballot_keys": (key("x").public_key, key("x").public_key)},
-        {"ballot_keys": (key("x").public_key, key(A).public_key)},
-        {"ballot_keys": (key("x").public_key, PublicKey("ed25519", b"k" * 31))},
+        {"ballot_keys": (derive_sample_key("x").public_key, derive_sample_key("x").public_key)},
+        {"ballot_keys": (derive_sample_key("x").public_key, derive_sample_key(A).public_key)},
+        {"ballot_keys": (derive_sample_key("x").public_key, PublicKey("ed25519", b"k" * 31))},
     ],
     ids=["too few", "not critical", "one for two", "an organization's", "short"],
 )
@@ -418,12 +432,12 @@ def test_commits_of_two_ballots_or_for_another_epoch_do_not_add_up() -> None:
     two = commits(record, A, B)
     others = {
         "another ballot": commits(record, C, ballot=8),
-        "another epoch": commits(record, C, epoch=digest("other")),
-        "another subject": commits(record, C, subject=(digest("other"),)),
-        "another predecessor": commits(record, C, previous=digest("other")),
-        "another coalition": commits(record, C, coalition=digest("other")),
+        "another epoch": commits(record, C, epoch=derive_sample_digest("other")),
+        "another subject": commits(record, C, subject=(derive_sample_digest("other"),)),
+        "another predecessor": commits(record, C, previous=derive_sample_digest("other")),
+        "another coalition": commits(record, C, coalition=derive_sample_digest("other")),
         "a key of the organization": (
-            Pen(C, C, None, BALLOTING.coalition).write(
+            SampleSigner(C, C, None, BALLOTING.coalition).write(
                 "commit", Commit(SALT, BALLOTING.id, 7, record.id), T0, subject=(record.id,)
             ),
         ),

@@ -35,9 +35,15 @@ from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from houses import card_of, draft, hand_of, make_member, sign
-from machine_tools import ROOT, cannot
-from world import FOUR, NORTH, SOUTH, policy_body, taxonomy_body
+from in_process_nodes import (
+    create_member,
+    create_signing_context,
+    draft_test_coalition,
+    read_node_card,
+    sign_coalition_file,
+)
+from memory_coalition import FOUR_MEMBERS, NORTH, SOUTH, build_policy_body, build_taxonomy_body
+from system_tools import ROOT, skip_or_fail_in_ci
 
 ORDER = ec.SECP256R1().group_order
 
@@ -68,7 +74,7 @@ def test_wycheproof_agrees_and_only_the_low_s_counts():
     fetched = ROOT / ".venv-wycheproof/ecdsa_secp256r1_sha256_p1363_test.json"
     file = Path(os.environ.get("COMITY_P256_VECTORS", fetched))
     if not file.exists():
-        cannot(f"{file} is missing: scripts/test --all fetches it")
+        skip_or_fail_in_ci(f"{file} is missing: scripts/test --all fetches it")
     suite, counts = json.loads(file.read_text()), {"low": 0, "high": 0, "invalid": 0}
     for group in suite["testGroups"]:
         point = bytes.fromhex((group.get("publicKey") or group["key"])["uncompressed"])
@@ -114,18 +120,18 @@ def test_a_key_has_one_form():
 @pytest.fixture
 def mixed(tmp_path):
     """The draft of a coalition whose first member has a P-256 key, with that member's author and card."""
-    north, south, device = make_member(tmp_path, NORTH), make_member(tmp_path, SOUTH), Device()
-    author = replace(hand_of(north).load_organization_identity(None, None), signer=device)
-    card, now = replace(card_of(north), organization_key=device.public_key), int(time.time())
-    policies = [NamedPolicy("study", policy_body())]
-    file = draft_genesis("study", [card, card_of(south)], taxonomy_body(), policies, author, now)
+    north, south, device = create_member(tmp_path, NORTH), create_member(tmp_path, SOUTH), Device()
+    author = replace(create_signing_context(north).load_organization_identity(None, None), signer=device)
+    card, now = replace(read_node_card(north), organization_key=device.public_key), int(time.time())
+    policies = [NamedPolicy("study", build_policy_body())]
+    file = draft_genesis("study", [card, read_node_card(south)], build_taxonomy_body(), policies, author, now)
     return sign_draft(file, author, card, now), author, card, south
 
 
 def test_one_coalition_mixes_both_suites_and_signing_twice_changes_nothing(mixed):
     file, author, card, south = mixed
     assert sign_draft(file, author, card, int(time.time())) == file
-    founded = sign(file, south)
+    founded = sign_coalition_file(file, south)
     verify_coalition_file(founded)
     (genesis,) = founded.epochs
     assert sorted(each.suite for each in genesis.signatures) == ["ed25519", "p256"]
@@ -138,7 +144,7 @@ def test_one_coalition_mixes_both_suites_and_signing_twice_changes_nothing(mixed
 
 def test_a_node_cannot_have_a_p256_key(mixed):
     file, author, card, south = mixed
-    founded, wrong = sign(file, south), replace(card, node_key=Device().public_key)
+    founded, wrong = sign_coalition_file(file, south), replace(card, node_key=Device().public_key)
     certificate = sign_node_certificate(
         replace(author, coalition=founded.coalition), wrong, int(time.time()), days=1, number=1
     )
@@ -155,10 +161,13 @@ def test_a_node_cannot_have_a_p256_key(mixed):
     assert "only for organization keys" in find_epoch_problem(body)[1]
 
 
-@pytest.mark.parametrize(("members", "is_refused"), [(FOUR[:1], False), (FOUR[:2], True)])
+@pytest.mark.parametrize(("members", "is_refused"), [(FOUR_MEMBERS[:1], False), (FOUR_MEMBERS[:2], True)])
 def test_partners_have_to_upgrade_before_a_draft_turns_the_suite_on(tmp_path, members, is_refused):
-    homes, now = [make_member(tmp_path, member) for member in members], int(time.time())
-    author, file = hand_of(homes[0]).load_organization_identity(None, None), draft(homes)
+    homes, now = [create_member(tmp_path, member) for member in members], int(time.time())
+    author, file = (
+        create_signing_context(homes[0]).load_organization_identity(None, None),
+        draft_test_coalition(homes),
+    )
     third = next(engine for engine, edition in ENGINES.items() if edition == Edition.THIRD)
     body = msgspec.structs.replace(decode_epoch(file.latest_epoch_or_draft), engines=(third,))
     old = replace(file, records=(sign_epoch(author, body, now, 0),), draft=None)

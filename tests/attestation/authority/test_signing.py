@@ -27,7 +27,7 @@ from comity.attestation.authority.signing import (
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.serialization.envelope import assemble_record, encode_dsse_pae
-from specimens import NORTH, SOUTH, key, seed_of, specimens
+from sample_records import NORTH, SOUTH, build_sample_records, derive_sample_key, derive_sample_seed
 
 ORDER = 2**252 + 27742317777372353535851937790883648493
 FIELD = 2**255 - 19
@@ -203,7 +203,7 @@ def test_an_unknown_suite_is_not_admitted() -> None:
 
 @pytest.mark.parametrize("name", [NORTH, SOUTH, "anybody"])
 def test_an_honest_key_is_admitted(name: str) -> None:
-    assert find_key_problem(key(name).public_key) is None
+    assert find_key_problem(derive_sample_key(name).public_key) is None
 
 
 def test_the_id_of_a_key_names_suite_and_key() -> None:
@@ -226,8 +226,8 @@ def test_a_secret_shows_nowhere() -> None:
 
 
 def test_a_record_signs_its_pre_authentication_encoding() -> None:
-    vote = specimens()["vote"]
-    signer = SigningKey.from_seed(seed_of(f"{NORTH}/node/n1"))
+    vote = build_sample_records()["vote"]
+    signer = SigningKey.from_seed(derive_sample_seed(f"{NORTH}/node/n1"))
     signed = encode_dsse_pae("application/vnd.comity.record.v1+msgpack", vote.header_bytes)
     assert vote.signatures[0].value == signer.sign(signed)
     assert sign_header(vote.header_bytes, signer) == vote.signatures[0]
@@ -235,18 +235,20 @@ def test_a_record_signs_its_pre_authentication_encoding() -> None:
 
 
 def test_signatures_are_added_once_and_in_order() -> None:
-    genesis = specimens()["epoch"]
+    genesis = build_sample_records()["epoch"]
     alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
-    both = {name: add_signature(alone, key(name)) for name in (NORTH, SOUTH)}
+    both = {name: add_signature(alone, derive_sample_key(name)) for name in (NORTH, SOUTH)}
     assert sorted(len(record.signatures) for record in both.values()) == [1, 2]
-    assert add_signature(genesis, key(SOUTH)) == genesis
-    third = add_signature(genesis, key("third"))
-    assert [s.key for s in third.signatures] == sorted(key(n).key_id for n in (NORTH, SOUTH, "third"))
+    assert add_signature(genesis, derive_sample_key(SOUTH)) == genesis
+    third = add_signature(genesis, derive_sample_key("third"))
+    assert [s.key for s in third.signatures] == sorted(
+        derive_sample_key(n).key_id for n in (NORTH, SOUTH, "third")
+    )
 
 
 def test_copies_of_one_record_merge_and_others_do_not() -> None:
-    genesis = specimens()["epoch"]
+    genesis = build_sample_records()["epoch"]
     halves = [assemble_record(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures]
     assert merge_signatures(*halves) == merge_signatures(*halves[::-1]) == genesis
     with pytest.raises(VerificationError, match="record_foreign"):
-        merge_signatures(genesis, specimens()["vote"])
+        merge_signatures(genesis, build_sample_records()["vote"])

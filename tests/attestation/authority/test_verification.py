@@ -20,15 +20,26 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, assemble_record, encode_header
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import KINDS
-from specimens import NORTH, RULES, SALT, SOUTH, T0, YEAR, Pen, certificate, key, specimens
+from sample_records import (
+    NORTH,
+    RULES,
+    SALT,
+    SOUTH,
+    T0,
+    YEAR,
+    SampleSigner,
+    build_node_certificate,
+    build_sample_records,
+    derive_sample_key,
+)
 
 ROOT = Path(__file__).parents[3]
-RECORDS = specimens()
+RECORDS = build_sample_records()
 GENESIS = RECORDS["epoch"]
-OWNER = Pen(NORTH, NORTH, None, GENESIS.id)
+OWNER = SampleSigner(NORTH, NORTH, None, GENESIS.id)
 CERTIFICATE = RECORDS["node_certificate"]
-NODE = Pen(NORTH, f"{NORTH}/node/n1", CERTIFICATE.id, GENESIS.id)
-PERSON = Pen(NORTH, f"{NORTH}/operator/7f3a", RECORDS["credential"].id, GENESIS.id)
+NODE = SampleSigner(NORTH, f"{NORTH}/node/n1", CERTIFICATE.id, GENESIS.id)
+PERSON = SampleSigner(NORTH, f"{NORTH}/operator/7f3a", RECORDS["credential"].id, GENESIS.id)
 ROLES = {"organization": OWNER, "node": NODE, "subject": PERSON}
 
 
@@ -43,7 +54,7 @@ def members_of(genesis: SignedRecord) -> KeyDirectory:
 
 def full_directory() -> KeyDirectory:
     directory = members_of(GENESIS)
-    for record in (CERTIFICATE, certificate(SOUTH, GENESIS.id), RECORDS["credential"]):
+    for record in (CERTIFICATE, build_node_certificate(SOUTH, GENESIS.id), RECORDS["credential"]):
         directory.add_certified_key(verify_record(record, directory))
     return directory
 
@@ -55,7 +66,7 @@ def refused(record: SignedRecord, reason: str, directory: KeyDirectory | None = 
     assert caught.value.record == record.id
 
 
-def by(pen: Pen, kind: str, **header: Any) -> SignedRecord:
+def by(pen: SampleSigner, kind: str, **header: Any) -> SignedRecord:
     """A record of a kind with the specimen's body, by another author."""
     original = RECORDS[kind]
     assert original.body_bytes is not None
@@ -80,7 +91,7 @@ def test_every_specimen_verifies(kind: str) -> None:
     assert verified.id == RECORDS[kind].id
     assert verified.member == RECORDS[kind].header.member
     assert type(verified.body) is KINDS[kind].form
-    assert verified.root_key == key(verified.member).key_id
+    assert verified.root_key == derive_sample_key(verified.member).key_id
     assert verified.is_adverse() == (kind in ("revocation", "suspension", "misbehaviour", "recognised_epoch"))
 
 
@@ -109,13 +120,13 @@ def test_an_epoch_is_verified_by_its_chain_and_not_here() -> None:
 
 
 def test_one_signature_is_due() -> None:
-    refused(add_signature(RECORDS["vote"], key(SOUTH)), "signatures_many")
+    refused(add_signature(RECORDS["vote"], derive_sample_key(SOUTH)), "signatures_many")
 
 
 def test_the_signature_is_the_authors() -> None:
     vote = RECORDS["vote"]
-    other = add_signature(vote, key(NORTH)).signatures
-    foreign = tuple(s for s in other if s.key == key(NORTH).key_id)
+    other = add_signature(vote, derive_sample_key(NORTH)).signatures
+    foreign = tuple(s for s in other if s.key == derive_sample_key(NORTH).key_id)
     refused(assemble_record(vote.header_bytes, vote.body_bytes, foreign), "author_wrong")
 
 
@@ -139,7 +150,7 @@ def test_a_signature_over_the_bare_header_is_none() -> None:
     """What is signed names the payload type, so that nothing signed elsewhere can pass for a record."""
     vote = RECORDS["vote"]
     bare = type(vote.signatures[0])(
-        vote.header.key, "ed25519", key(f"{NORTH}/node/n1").sign(vote.header_bytes)
+        vote.header.key, "ed25519", derive_sample_key(f"{NORTH}/node/n1").sign(vote.header_bytes)
     )
     refused(assemble_record(vote.header_bytes, vote.body_bytes, (bare,)), "signature_wrong")
 
@@ -149,35 +160,36 @@ def test_a_signature_over_the_bare_header_is_none() -> None:
 
 def test_a_key_that_nobody_vouched_for_is_unknown() -> None:
     refused(RECORDS["vote"], "key_unknown", members_of(GENESIS))
-    stranger = Pen(NORTH, "stranger", None, GENESIS.id)
+    stranger = SampleSigner(NORTH, "stranger", None, GENESIS.id)
     refused(by(stranger, "policy"), "key_unknown")
 
 
 def test_a_member_does_not_speak_for_another() -> None:
     """South's key under North's name, with and without South's own certificate as authority."""
-    south_node = certificate(SOUTH, GENESIS.id)
-    refused(by(Pen(NORTH, SOUTH, None, GENESIS.id), "policy"), "key_unknown")
-    refused(by(Pen(NORTH, f"{SOUTH}/node/n1", south_node.id, GENESIS.id), "vote"), "key_unknown")
-    refused(by(Pen(SOUTH, f"{NORTH}/node/n1", CERTIFICATE.id, GENESIS.id), "vote"), "key_unknown")
+    south_node = build_node_certificate(SOUTH, GENESIS.id)
+    refused(by(SampleSigner(NORTH, SOUTH, None, GENESIS.id), "policy"), "key_unknown")
+    refused(by(SampleSigner(NORTH, f"{SOUTH}/node/n1", south_node.id, GENESIS.id), "vote"), "key_unknown")
+    refused(by(SampleSigner(SOUTH, f"{NORTH}/node/n1", CERTIFICATE.id, GENESIS.id), "vote"), "key_unknown")
 
 
 def test_an_authority_vouches_for_its_own_key_only() -> None:
     refused(
-        by(Pen(NORTH, f"{NORTH}/operator/7f3a", CERTIFICATE.id, GENESIS.id), "launch_ticket"), "key_unknown"
+        by(SampleSigner(NORTH, f"{NORTH}/operator/7f3a", CERTIFICATE.id, GENESIS.id), "launch_ticket"),
+        "key_unknown",
     )
-    refused(by(Pen(NORTH, NORTH, CERTIFICATE.id, GENESIS.id), "policy"), "key_unknown")
-    refused(by(Pen(NORTH, f"{NORTH}/node/n1", None, GENESIS.id), "vote"), "key_unknown")
+    refused(by(SampleSigner(NORTH, NORTH, CERTIFICATE.id, GENESIS.id), "policy"), "key_unknown")
+    refused(by(SampleSigner(NORTH, f"{NORTH}/node/n1", None, GENESIS.id), "vote"), "key_unknown")
 
 
 def test_a_record_that_vouches_for_nothing_is_no_authority() -> None:
     directory = full_directory()
     policy = verify_record(RECORDS["policy"], directory)
     directory.add_certified_key(policy)
-    refused(by(Pen(NORTH, NORTH, policy.id, GENESIS.id), "policy"), "key_unknown", directory)
+    refused(by(SampleSigner(NORTH, NORTH, policy.id, GENESIS.id), "policy"), "key_unknown", directory)
 
 
 def test_a_stranger_to_the_coalition_signs_nothing() -> None:
-    refused(by(Pen("stranger.example", "stranger", None, GENESIS.id), "policy"), "key_unknown")
+    refused(by(SampleSigner("stranger.example", "stranger", None, GENESIS.id), "policy"), "key_unknown")
 
 
 @pytest.mark.parametrize("kind", ["node_certificate", "credential"])
@@ -205,9 +217,9 @@ def test_a_key_is_checked_when_it_is_admitted(kind: str, bad: PublicKey) -> None
 
 def test_a_body_of_another_form_is_no_record() -> None:
     data = encode(OwnerPolicy(SALT, ()))
-    header = OWNER.header("policy", data)
+    header = OWNER.build_header("policy", data)
     with pytest.raises(DecodeError, match="not a Policy"):
-        verify_record(sign_record(header, data, key(NORTH)), full_directory())
+        verify_record(sign_record(header, data, derive_sample_key(NORTH)), full_directory())
 
 
 def test_a_record_whose_body_is_gone_is_not_verified() -> None:
@@ -219,7 +231,7 @@ def test_a_record_whose_body_is_gone_is_not_verified() -> None:
 # When
 
 
-def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, Pen]:
+def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, SampleSigner]:
     """Credentials of which each delegates to the next, and the pen of the last."""
     directory, pen = full_directory(), OWNER
     body = decode_body(RECORDS["credential"])
@@ -229,14 +241,14 @@ def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, Pen]:
         link = msgspec.structs.replace(
             body,
             subject=f"spiffe://{name}",
-            key=key(name).public_key,
+            key=derive_sample_key(name).public_key,
             not_before=begins,
             not_after=ends,
             delegations=8 - index,
         )
         record = pen.write("credential", link)
         directory.add_certified_key(verify_record(record, directory))
-        pen = Pen(NORTH, name, record.id, GENESIS.id)
+        pen = SampleSigner(NORTH, name, record.id, GENESIS.id)
     return directory, pen
 
 
@@ -256,7 +268,7 @@ def test_a_key_is_in_force_while_everything_above_it_is(
     directory, pen = chain(*windows)
     verified = verify_record(by(pen, "launch_ticket"), directory)
     assert (verified.valid_from, verified.valid_until) == valid
-    assert verified.root_key == key(NORTH).key_id
+    assert verified.root_key == derive_sample_key(NORTH).key_id
     for t in range(0, 100, 10):
         assert verified.is_in_force(t) == all(begins <= t < ends for begins, ends in windows)
 
@@ -272,7 +284,9 @@ def test_an_expired_key_still_verifies_and_carries_its_window() -> None:
     record = OWNER.write("node_certificate", msgspec.structs.replace(body, not_before=0, not_after=T0 - YEAR))
     directory = full_directory()
     directory.add_certified_key(verify_record(record, directory))
-    verified = verify_record(by(Pen(NORTH, f"{NORTH}/node/n1", record.id, GENESIS.id), "vote"), directory)
+    verified = verify_record(
+        by(SampleSigner(NORTH, f"{NORTH}/node/n1", record.id, GENESIS.id), "vote"), directory
+    )
     assert verified.valid_until == T0 - YEAR
     assert not verified.is_in_force(T0)
 
@@ -286,7 +300,9 @@ def test_the_order_of_arrival_does_not_matter() -> None:
         for record in order:
             directory.add_certified_key(verify_record(record, directory))
         ends = [
-            verify_record(by(Pen(NORTH, f"{NORTH}/node/n1", r.id, GENESIS.id), "vote"), directory).valid_until
+            verify_record(
+                by(SampleSigner(NORTH, f"{NORTH}/node/n1", r.id, GENESIS.id), "vote"), directory
+            ).valid_until
             for r in (CERTIFICATE, short)
         ]
         assert ends == [T0 + YEAR, T0]
@@ -307,10 +323,10 @@ def test_whether_an_authority_is_known_is_told() -> None:
 
 
 def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
-    keys = {key(name).key_id: key(name).public_key for name in (NORTH, SOUTH)}
+    keys = {derive_sample_key(name).key_id: derive_sample_key(name).public_key for name in (NORTH, SOUTH)}
     assert verify_epoch(GENESIS, keys).role == "members"
     with pytest.raises(VerificationError, match="key_unknown"):
-        verify_epoch(add_signature(GENESIS, key("stranger")), keys)
+        verify_epoch(add_signature(GENESIS, derive_sample_key("stranger")), keys)
     pairs = zip(GENESIS.signatures, GENESIS.signatures[::-1], strict=True)
     swapped = tuple(type(s)(s.key, s.suite, other.value) for s, other in pairs)
     with pytest.raises(VerificationError, match="signature_wrong"):
@@ -321,12 +337,12 @@ def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
 
 
 def test_an_author_writes_the_same_record_for_the_same_words() -> None:
-    author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
+    author = SigningIdentity(NORTH, derive_sample_key(NORTH), b"s" * 32, None, GENESIS.id)
     body = OwnerPolicy(salt=NO_SALT, consents=())
     one, other = (author.create_record("owner_policy", body, T0, name="owner", number=n) for n in (1, 2))
     assert author.create_record("owner_policy", body, T0, name="owner", number=1).to_bytes() == one.to_bytes()
     salts = {decode_body(record).salt for record in (one, other)}
-    stranger = SigningIdentity(NORTH, key(NORTH), b"t" * 32, None, GENESIS.id)
+    stranger = SigningIdentity(NORTH, derive_sample_key(NORTH), b"t" * 32, None, GENESIS.id)
     salts.add(decode_body(stranger.create_record("owner_policy", body, T0, name="owner", number=1)).salt)
     assert len(salts) == 3
     assert NO_SALT not in salts
@@ -334,7 +350,7 @@ def test_an_author_writes_the_same_record_for_the_same_words() -> None:
 
 
 def test_a_salt_that_an_epoch_names_is_kept() -> None:
-    author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
+    author = SigningIdentity(NORTH, derive_sample_key(NORTH), b"s" * 32, None, GENESIS.id)
     body = decode_body(RECORDS["policy"])
     record = author.create_presalted_record("policy", body, T0, name="policy")
     assert record.header.body.digest == sha256(encode(body))

@@ -18,7 +18,7 @@ from comity.attestation.bundles.engine_ids import (
 )
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.protocol.decision_inputs.editions import Edition, select_engine
-from conformance import build
+from conformance import build_conformance_bundle
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
 
@@ -26,7 +26,7 @@ GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
 @pytest.mark.parametrize("edition", Edition)
 @pytest.mark.slow
 def test_vectors_are_those_that_the_builder_makes(edition: Edition) -> None:
-    assert build(edition).to_bytes() == read_conformance_vectors(edition)
+    assert build_conformance_bundle(edition).to_bytes() == read_conformance_vectors(edition)
 
 
 def test_engine_ids_are_held() -> None:

@@ -24,11 +24,11 @@ from comity.protocol.errors import ComityError, DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
 from comity.protocol.serialization.envelope import assemble_record
 from comity.protocol.serialization.identifiers import sha256
-from stories import Pooled, roots_of
-from world import ENGINES, INSTITUTE, NORTH, START, World
+from lineage_scenarios import PooledScenario, build_genesis_roots
+from memory_coalition import ENGINES, INSTITUTE, NORTH, START, MemoryCoalition
 
-STORY = Pooled.told()
-DATA = STORY.bundle().to_bytes()
+STORY = PooledScenario.build()
+DATA = STORY.export_lineage_bundle().to_bytes()
 ROOTS = STORY.roots()
 
 
@@ -65,14 +65,14 @@ def test_another_engine_only_checks_signatures() -> None:
 
 
 def test_a_refusal_is_verified_too() -> None:
-    report = verify_bundle(STORY.refusal_bundle().to_bytes(), ROOTS, ENGINES)
+    report = verify_bundle(STORY.export_refusal_bundle().to_bytes(), ROOTS, ENGINES)
     assert report.level == "re-judged"
     assert report.targets[0]["kind"] == "refusal"
 
 
 @pytest.mark.slow
 def test_bundle_is_the_same_every_time() -> None:
-    assert Pooled.told().bundle().to_bytes() == DATA
+    assert PooledScenario.build().export_lineage_bundle().to_bytes() == DATA
 
 
 @pytest.mark.slow
@@ -121,16 +121,16 @@ def test_foreign_record_is_named() -> None:
     stray = STORY.world[NORTH].observe(STORY.target.id, "passed")
     records = tuple(sorted((*bundle.records, stray), key=lambda r: r.id))
     assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "record_foreign"
-    other = World(("a.example", "b.example"))["a.example"].certificate
+    other = MemoryCoalition(("a.example", "b.example"))["a.example"].certificate
     records = tuple(sorted((*bundle.records, other), key=lambda r: r.id))
     assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "record_foreign"
 
 
 def test_bundle_that_is_its_own_root() -> None:
     """A whole coalition of the forger's own, under the roots of the real one."""
-    own = World((*sorted(STORY.world.members)[:3], "mallory.example"))
+    own = MemoryCoalition((*sorted(STORY.world.members)[:3], "mallory.example"))
     tracked = own.decide(own[NORTH].intent("plain/a"))
-    target = own[NORTH].actuate(tracked.permit.record)
+    target = own[NORTH].record_materialization(tracked.permit.record)
     forged = export_bundle((target.id,), own[NORTH].holdings)
     assert reason_of(forged.to_bytes()) == "roots_other"
     pretended = dataclasses.replace(forged, coalition=ROOTS.coalition)
@@ -138,7 +138,7 @@ def test_bundle_that_is_its_own_root() -> None:
 
 
 def test_roots_of_another_coalition() -> None:
-    other = World(("a.example", "b.example")).genesis.id
+    other = MemoryCoalition(("a.example", "b.example")).genesis.id
     roots = Roots(coalition=other, epoch_number=0, epoch=other, name="other", made=START)
     assert reason_of(DATA, roots) == "roots_other"
 
@@ -161,7 +161,7 @@ def test_signature_of_another_record() -> None:
 
 def test_vote_that_no_judgement_gives() -> None:
     """Three members sign what the rules do not give: signatures check, judging again does not."""
-    world = World()
+    world = MemoryCoalition()
     north = world[NORTH]
     tracked = world.decide(north.intent("forbidden/a"))
     full = compute_full_extents(tracked.intent.body)[0]
@@ -185,15 +185,15 @@ def test_vote_that_no_judgement_gives() -> None:
     permit = north.node.create_record("permit", body, START, subject=(tracked.intent.id,))
     north.holdings.admit([*votes, permit])
     bundle: Bundle = export_bundle((permit.id,), north.holdings)
-    assert reason_of(bundle.to_bytes(), roots_of(world)) == "judgement_differs"
-    assert verify_bundle(bundle.to_bytes(), roots_of(world), {}).level == "signed"
+    assert reason_of(bundle.to_bytes(), build_genesis_roots(world)) == "judgement_differs"
+    assert verify_bundle(bundle.to_bytes(), build_genesis_roots(world), {}).level == "signed"
 
 
 def test_work_started_after_the_permit_ended() -> None:
-    world = World()
+    world = MemoryCoalition()
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
-    made = north.actuate(tracked.permit.record)
+    made = north.record_materialization(tracked.permit.record)
     start = north.holdings.get(north.holdings.get(made.id).body.start)
     assert start is not None
     late = north.node.create_record(
@@ -210,15 +210,15 @@ def test_work_started_after_the_permit_ended() -> None:
     )
     north.holdings.admit([forged])
     bundle = export_bundle((forged.id,), north.holdings)
-    assert reason_of(bundle.to_bytes(), roots_of(world)) == "permit_expired"
+    assert reason_of(bundle.to_bytes(), build_genesis_roots(world)) == "permit_expired"
 
 
 def test_two_actuations_of_one_slot() -> None:
-    world = World()
+    world = MemoryCoalition()
     north = world[NORTH]
     made = []
     for run in ("one", "two"):
         tracked = world.decide(north.intent("plain/a", run=run))
-        made.append(north.actuate(tracked.permit.record).id)
+        made.append(north.record_materialization(tracked.permit.record).id)
     bundle = export_bundle(made, north.holdings)
-    assert reason_of(bundle.to_bytes(), roots_of(world)) == "slot_twice"
+    assert reason_of(bundle.to_bytes(), build_genesis_roots(world)) == "slot_twice"

@@ -12,11 +12,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 
-import made_evidence
+import synthetic_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
-from made_tpm import MadeTpm
+from fake_tpm import FakeTpm
 
 T, NONCE = 1_790_000_000, bytes(range(32))
 NONCES = {
@@ -137,8 +137,8 @@ def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **devia
     modulus = base64.urlsafe_b64encode(vtpm_key().public_key().public_numbers().n.to_bytes(256))
     keys = [{"kid": "HCLAkPub", "e": "AQAB", "n": modulus.decode().rstrip("=")}] * copies
     runtime = runtime or json.dumps({"keys": keys}).encode()
-    snp = made_evidence.snp(hashlib.new(sha, runtime).digest(), T, **deviations)
-    quoted = (tpm or MadeTpm()).generate_quote(nonce)
+    snp = synthetic_evidence.snp(hashlib.new(sha, runtime).digest(), T, **deviations)
+    quoted = (tpm or FakeTpm()).generate_quote(nonce)
     signature = vtpm_key().sign(quoted.report, padding.PKCS1v15(), SHA256())
     evidence = {
         "version": 2,
@@ -146,7 +146,7 @@ def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **devia
         "tpm_quote": {"message": quoted.report.hex(), "signature": signature.hex(), "pcrs": [quoted.registers.hex()]},
     }  # fmt: skip
     hcl = bytes(32) + snp.quoted.report + bytes(16) + len(runtime).to_bytes(4, "little") + runtime
-    return judged(with_hcl(evidence, hcl), snp.given(T, NONCE))
+    return judged(with_hcl(evidence, hcl), snp.build_verifier_context(T, NONCE))
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ def test_the_report_has_to_be_of_a_sound_paravisor():
     unsound(made(patch={0x30: b"\2"}), "machine", "VMPL 0")
     unsound(made(debug=True), "debug")
     unsound(made(revoked=True), "revocation")
-    assert made(tpm=MadeTpm(pcrs={0: bytes(32)})).tier == 1
+    assert made(tpm=FakeTpm(pcrs={0: bytes(32)})).tier == 1
 
 
 def test_the_runtime_data_names_exactly_one_key():

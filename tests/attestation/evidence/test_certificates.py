@@ -19,16 +19,27 @@ from comity.attestation.evidence.certificates import (
 from comity.attestation.evidence.chains import STEPS_MAX, ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey, is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import InvalidEvidenceError
-from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
+from synthetic_evidence import (
+    _P,
+    _Q,
+    CA_EXTENSIONS,
+    LEAF_EXTENSIONS,
+    EcdsaSigner,
+    RsaSigner,
+    encode_der,
+    encode_der_integer,
+    encode_der_sequence,
+    encode_pem,
+)
 
 T = 1_800_000_000
-ROOT, MIDDLE, END = (Party(name, 256) for name in ("root", "middle", "end"))
+ROOT, MIDDLE, END = (EcdsaSigner(name, 256) for name in ("root", "middle", "end"))
 TOP, ISSUER, CERTIFICATE = (
-    ROOT.certify(ROOT, AUTHORITY),
-    ROOT.certify(MIDDLE, AUTHORITY),
-    MIDDLE.certify(END, LEAF),
+    ROOT.certify(ROOT, CA_EXTENSIONS),
+    ROOT.certify(MIDDLE, CA_EXTENSIONS),
+    MIDDLE.certify(END, LEAF_EXTENSIONS),
 )
-BOTH = pem(ISSUER, TOP)
+BOTH = encode_pem(ISSUER, TOP)
 
 
 def walked(*files, leaf=CERTIFICATE, root=ROOT):
@@ -48,7 +59,12 @@ def walked(*files, leaf=CERTIFICATE, root=ROOT):
         BOTH.replace(b"\n", b""),
         b"\xef\xbb\xbf" + BOTH,
         BOTH.decode().encode("utf-16"),
-        b"0 s:CN = middle\n" + pem(ISSUER) + b"100% text\n" + pem(b"no certificate") + pem(TOP) + b"\0",
+        b"0 s:CN = middle\n"
+        + encode_pem(ISSUER)
+        + b"100% text\n"
+        + encode_pem(b"no certificate")
+        + encode_pem(TOP)
+        + b"\0",
         b"Issuer-Chain: " + quote(BOTH).encode(),
     ],
     ids=range(9),
@@ -59,7 +75,7 @@ def test_a_file_is_read_however_it_was_saved(saved):
 
 def test_the_fields_of_a_certificate():
     (read,) = parse_x509_file(
-        ROOT.certify(Party("a\x1b\n" * 40), {"1.3.6.1.4.1.3704.1.4": b"x"}, (5, 2**32), serial=0)
+        ROOT.certify(EcdsaSigner("a\x1b\n" * 40), {"1.3.6.1.4.1.3704.1.4": b"x"}, (5, 2**32), serial=0)
     )
     assert (read.serial, read.not_before, read.not_after) == (0, 5, 2**32)
     assert read.extensions == {"1.3.6.1.4.1.3704.1.4": b"x"}
@@ -148,7 +164,7 @@ def test_certificates_of_another_library_verify(curve, algorithm):
 
 
 def test_a_signature_of_pss_verifies():
-    data = RsaParty("root").certify(RsaParty("root"), AUTHORITY)
+    data = RsaSigner("root").certify(RsaSigner("root"), CA_EXTENSIONS)
     (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
     assert (read.is_signed_by(read.key), changed.is_signed_by(read.key)) == (True, False)
 
@@ -158,22 +174,31 @@ def test_a_signature_of_pss_verifies():
     [
         ([ISSUER], "issuer 'root' is missing"),
         ([TOP], "issuer 'middle' is missing"),
-        ([TOP, ROOT.certify(MIDDLE, LEAF)], "is not authorized to issue"),
+        ([TOP, ROOT.certify(MIDDLE, LEAF_EXTENSIONS)], "is not authorized to issue"),
         ([TOP, ROOT.certify(MIDDLE, {})], "is not authorized to issue"),
-        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(der(1, b"\0"))})], "is not authorized to issue"),
-        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(integer(1))})], "is not authorized to issue"),
         (
-            [TOP, ROOT.certify(MIDDLE, {**AUTHORITY, "2.5.29.15": der(3, b"\7\x80")})],
+            [TOP, ROOT.certify(MIDDLE, {"2.5.29.19": encode_der_sequence(encode_der(1, b"\0"))})],
             "is not authorized to issue",
         ),
-        ([TOP, ROOT.certify(Party("middle", 256, "other"), AUTHORITY)], "'end' is not signed"),
-        ([TOP, Party("root", 256, "other").certify(MIDDLE, AUTHORITY)], "'middle' is not signed"),
-        ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (0, T - 1))], "valid only"),
-        ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (T + 1, T + 2))], "valid only"),
-        ([BOTH, ROOT.revoke([MIDDLE])], "'middle' has been revoked"),
-        ([BOTH, MIDDLE.revoke([]), MIDDLE.revoke([END], (0, 1))], "'end' has been revoked"),
         (
-            [END.certify(MIDDLE, AUTHORITY), MIDDLE.certify(END, AUTHORITY)],
+            [TOP, ROOT.certify(MIDDLE, {"2.5.29.19": encode_der_sequence(encode_der_integer(1))})],
+            "is not authorized to issue",
+        ),
+        (
+            [TOP, ROOT.certify(MIDDLE, {**CA_EXTENSIONS, "2.5.29.15": encode_der(3, b"\7\x80")})],
+            "is not authorized to issue",
+        ),
+        ([TOP, ROOT.certify(EcdsaSigner("middle", 256, "other"), CA_EXTENSIONS)], "'end' is not signed"),
+        ([TOP, EcdsaSigner("root", 256, "other").certify(MIDDLE, CA_EXTENSIONS)], "'middle' is not signed"),
+        ([TOP, ROOT.certify(MIDDLE, CA_EXTENSIONS, (0, T - 1))], "valid only"),
+        ([TOP, ROOT.certify(MIDDLE, CA_EXTENSIONS, (T + 1, T + 2))], "valid only"),
+        ([BOTH, ROOT.build_revocation_list([MIDDLE])], "'middle' has been revoked"),
+        (
+            [BOTH, MIDDLE.build_revocation_list([]), MIDDLE.build_revocation_list([END], (0, 1))],
+            "'end' has been revoked",
+        ),
+        (
+            [END.certify(MIDDLE, CA_EXTENSIONS), MIDDLE.certify(END, CA_EXTENSIONS)],
             "more than 8 certificate authorities",
         ),
     ],
@@ -189,9 +214,11 @@ def test_an_unknown_root_is_named_by_its_key():
 
 def test_the_length_of_a_path_is_kept():
     def under(most):
-        first = Party("first", 256)
-        limited = ROOT.certify(first, {"2.5.29.19": sequence(der(1, b"\xff"), integer(most))})
-        return walked(TOP, limited, first.certify(MIDDLE, AUTHORITY))
+        first = EcdsaSigner("first", 256)
+        limited = ROOT.certify(
+            first, {"2.5.29.19": encode_der_sequence(encode_der(1, b"\xff"), encode_der_integer(most))}
+        )
+        return walked(TOP, limited, first.certify(MIDDLE, CA_EXTENSIONS))
 
     assert len(under(1).certificates) == 4
     assert "'first' is not authorized to issue" in under(0)
@@ -199,11 +226,11 @@ def test_the_length_of_a_path_is_kept():
 
 def test_a_good_chain_is_found_beside_bad_ones():
     others = [
-        ROOT.certify(MIDDLE, AUTHORITY, (0, 1), serial=1),
-        ROOT.certify(MIDDLE, LEAF, serial=2),
+        ROOT.certify(MIDDLE, CA_EXTENSIONS, (0, 1), serial=1),
+        ROOT.certify(MIDDLE, LEAF_EXTENSIONS, serial=2),
         b"junk",
     ]
-    exact = ROOT.certify(MIDDLE, AUTHORITY, (T, T))
+    exact = ROOT.certify(MIDDLE, CA_EXTENSIONS, (T, T))
     assert [each.der for each in walked(*others, TOP, exact).certificates] == [CERTIFICATE, exact, TOP]
 
 
@@ -211,13 +238,22 @@ def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
     def unlisted(*lists):
         return [each.der for each in walked(BOTH, *lists).without_crl]
 
-    assert unlisted(ROOT.revoke([END]), pem(MIDDLE.revoke([]), label=b"X509 CRL")) == []
-    assert unlisted(ROOT.revoke([], (0, T - 1)), MIDDLE.revoke([])) == [ISSUER]
-    assert unlisted(ROOT.revoke([]), Party("middle", 256, "other").revoke([END])) == [CERTIFICATE]
+    assert (
+        unlisted(
+            ROOT.build_revocation_list([END]), encode_pem(MIDDLE.build_revocation_list([]), label=b"X509 CRL")
+        )
+        == []
+    )
+    assert unlisted(ROOT.build_revocation_list([], (0, T - 1)), MIDDLE.build_revocation_list([])) == [ISSUER]
+    assert unlisted(
+        ROOT.build_revocation_list([]), EcdsaSigner("middle", 256, "other").build_revocation_list([END])
+    ) == [CERTIFICATE]
 
 
 def test_the_work_is_bounded():
-    assert "Too many" in walked(*(MIDDLE.certify(MIDDLE, AUTHORITY, serial=n) for n in range(STEPS_MAX + 1)))
+    assert "Too many" in walked(
+        *(MIDDLE.certify(MIDDLE, CA_EXTENSIONS, serial=n) for n in range(STEPS_MAX + 1))
+    )
 
 
 def test_a_walk_that_finds_no_issuer_counts_too():

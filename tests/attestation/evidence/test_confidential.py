@@ -7,12 +7,21 @@ from hashlib import sha256, sha384
 import msgspec
 import pytest
 
-import made_evidence as made
+import synthetic_evidence as made
 from comity.attestation.evidence import snp as snp_verifier
 from comity.attestation.evidence.nitro import read_document_timestamp
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 from comity.attestation.evidence.verifying import verify_evidence
-from made_evidence import DAY, Party, measured, nitro, snp, tcb_level, tdx, tdx_collateral
+from synthetic_evidence import (
+    DAY,
+    EcdsaSigner,
+    build_tcb_level,
+    build_tdx_collateral,
+    compute_fake_measurement,
+    nitro,
+    snp,
+    tdx,
+)
 
 T, NONCE = 1_800_000_000, bytes(range(1, 33))
 SNP, TDX, NITRO = snp(NONCE, T), tdx(NONCE, T), nitro(NONCE, T)
@@ -20,7 +29,9 @@ LOG = TDX.quoted.event_log
 
 
 def judged(evidence, **changes):
-    return verify_evidence(evidence.kind, evidence.quoted, replace(evidence.given(T, NONCE), **changes))
+    return verify_evidence(
+        evidence.kind, evidence.quoted, replace(evidence.build_verifier_context(T, NONCE), **changes)
+    )
 
 
 def outcome(evidence, **changes):
@@ -106,7 +117,7 @@ def test_the_facts_of_a_report(firmware, vlek):
     assert (verdict.tier, verdict.firmware, verdict.boot) == (
         3,
         firmware,
-        {"measurement": measured("measurement")},
+        {"measurement": compute_fake_measurement("measurement")},
     )
 
 
@@ -126,7 +137,11 @@ def test_a_missing_list_of_amd_is_named_and_allows_tier_3():
 def test_a_report_has_the_data_that_a_caller_expects():
     def check(data):
         snp_verifier.verify_report(
-            SNP.quoted.report, SNP.quoted.certificates, data, SNP.given(T, b"x"), EvidenceVerdict()
+            SNP.quoted.report,
+            SNP.quoted.certificates,
+            data,
+            SNP.build_verifier_context(T, b"x"),
+            EvidenceVerdict(),
         )
 
     check(NONCE)
@@ -165,7 +180,7 @@ def test_a_report_has_the_data_that_a_caller_expects():
         ({"patch": {112: b"\1"}}, "0 firmware: TDX module does not match"),
         *(({"patch": {328 + 48 * n: b"x"}}, f"0 event_log: rtmr{n}") for n in range(3)),
         ({"patch": {472: b"x"}}, "3"),
-        ({"patch": {472: b"x"}, "events": [(3, measured("image"))]}, "0 event_log: rtmr3"),
+        ({"patch": {472: b"x"}, "events": [(3, compute_fake_measurement("image"))]}, "0 event_log: rtmr3"),
     ],
     ids=lambda value: str(value)[:60],
 )
@@ -196,10 +211,10 @@ def levels(*listed):
         ),
         ({"status": "SWHardeningNeeded"}, "2 firmware"),
         ({"status": "ConfigurationNeeded", "bundle": True}, "2 firmware"),
-        (levels(tcb_level("UpToDate", sgx=4), tcb_level("OutOfDate")), "2 firmware: OutOfDate"),
-        (levels(tcb_level("UpToDate", pcesvn=12), tcb_level("Revoked", sgx=2)), "0 firmware"),
-        (levels(tcb_level("Revoked", sgx=2), tcb_level("UpToDate")), "3"),
-        (levels(tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
+        (levels(build_tcb_level("UpToDate", sgx=4), build_tcb_level("OutOfDate")), "2 firmware: OutOfDate"),
+        (levels(build_tcb_level("UpToDate", pcesvn=12), build_tcb_level("Revoked", sgx=2)), "0 firmware"),
+        (levels(build_tcb_level("Revoked", sgx=2), build_tcb_level("UpToDate")), "3"),
+        (levels(build_tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
         (levels({"tcb": {}, "tcbStatus": "UpToDate"}), "0 firmware: does not meet any"),
         *(({"info": {name: "0001"}}, "2 firmware: No TCB info") for name in ("id", "fmspc", "pceId")),
         ({"info": {"version": 4}}, "2 firmware: No TCB info"),
@@ -208,7 +223,7 @@ def levels(*listed):
         ({"identity": {"id": "QE"}}, "2 firmware: No quoting enclave identity"),
         ({"identity": {"isvprodid": 1}}, "0 firmware"),
         ({"identity": {"mrsigner": "00" * 32}}, "0 firmware"),
-        ({"signer": made.pck()}, "2 firmware: No TCB info"),
+        ({"signer": made.create_pck_signer()}, "2 firmware: No TCB info"),
         ({"revoked": [made.TCB_SIGNER]}, "2 firmware: No TCB info"),
         ({"revoked": [made.PCK_AUTHORITY], "bundle": True}, "0 revocation"),
         ({"t": T - 30 * DAY}, "2 firmware: valid only"),
@@ -218,7 +233,7 @@ def levels(*listed):
     ids=lambda value: str(value)[:60],
 )
 def test_collateral_deviates(deviation, wanted):
-    assert holds(outcome(TDX, endorsements=tdx_collateral(**{"t": T, **deviation})), wanted)
+    assert holds(outcome(TDX, endorsements=build_tdx_collateral(**{"t": T, **deviation})), wanted)
 
 
 def test_each_file_of_the_collateral_is_needed():
@@ -230,16 +245,16 @@ def test_each_file_of_the_collateral_is_needed():
 
 
 def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
-    signer, other = Party(made.TCB_SIGNER.name, 256, "other"), Party("other root", 256)
+    signer, other = EcdsaSigner(made.TCB_SIGNER.name, 256, "other"), EcdsaSigner("other root", 256)
     for issuer, party in (
         (made.PCK_AUTHORITY, signer),
         (other, signer),
-        (made.INTEL_ROOT, Party("other", 256)),
+        (made.INTEL_ROOT, EcdsaSigner("other", 256)),
     ):
         files = (
-            *tdx_collateral(T, signer=party),
-            issuer.certify(party, made.LEAF),
-            other.certify(other, made.AUTHORITY),
+            *build_tdx_collateral(T, signer=party),
+            issuer.certify(party, made.LEAF_EXTENSIONS),
+            other.certify(other, made.CA_EXTENSIONS),
         )
         assert holds(
             outcome(TDX, endorsements=files, roots={TDX.root, other.digest}), "2 firmware: No TCB info"
@@ -248,13 +263,13 @@ def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
 
 def test_the_newest_valid_collateral_counts():
     def beside(*arguments, **deviation):
-        return judged(TDX, endorsements=TDX.endorsements + tdx_collateral(*arguments, **deviation)).tier
+        return judged(TDX, endorsements=TDX.endorsements + build_tdx_collateral(*arguments, **deviation)).tier
 
     assert beside(T - DAY, "OutOfDate") == 3
     assert beside(T + DAY, "OutOfDate") == 2
     assert beside(T + 2 * DAY, "OutOfDate") == 3
     assert beside(T - DAY, "OutOfDate", info={"tcbEvaluationDataNumber": 18}) == 2
-    assert beside(T + DAY, "Revoked", signer=made.pck()) == 3
+    assert beside(T + DAY, "Revoked", signer=made.create_pck_signer()) == 3
 
 
 def test_a_signature_of_another_machine_does_not_fit():
@@ -291,11 +306,11 @@ def test_an_event_log_deviates(log, wanted):
 
 
 def test_the_facts_of_a_quote():
-    events = [(n, measured(f"{n}")) for n in range(4)]
+    events = [(n, compute_fake_measurement(f"{n}")) for n in range(4)]
     verdict = judged(tdx(NONCE, T, events=events))
     values = {f"rtmr{n}": sha384(bytes(48) + digest).digest() for n, digest in events}
     assert verdict.registers == {"rtmr3": values.pop("rtmr3")}
-    assert verdict.boot == {"mrtd": measured("mrtd"), **values}
+    assert verdict.boot == {"mrtd": compute_fake_measurement("mrtd"), **values}
     assert verdict.events == {digest: f"rtmr{n}" for n, digest in events}
 
 
@@ -317,7 +332,7 @@ def test_the_facts_of_a_quote():
         ({"fields": {"cabundle": [NITRO.root_pem]}}, "0 chain: missing"),
         ({"debug": True}, "0 debug"),
         ({"pcrs": {1: bytes(32)}}, "0 form"),
-        ({"fields": {"pcrs": {0: measured("")}}}, "0 form"),
+        ({"fields": {"pcrs": {0: compute_fake_measurement("")}}}, "0 form"),
         ({"fields": {"digest": "SHA256"}}, "0 form"),
         ({"fields": {"certificate": b"x"}}, "0 form: cannot be parsed"),
         ({"fields": {"user_data": [[[[0]]]]}}, "0 form: CBOR"),
@@ -344,6 +359,9 @@ def test_the_envelope_of_a_document():
 
 
 def test_the_facts_of_a_document():
-    verdict = judged(nitro(NONCE, T, pcrs={16: measured("image")}))
-    assert verdict.boot == {f"pcr{n}": measured(f"pcr{n}") for n in range(3)}
-    assert verdict.registers == {**{f"pcr{n}": bytes(48) for n in range(3, 16)}, "pcr16": measured("image")}
+    verdict = judged(nitro(NONCE, T, pcrs={16: compute_fake_measurement("image")}))
+    assert verdict.boot == {f"pcr{n}": compute_fake_measurement(f"pcr{n}") for n in range(3)}
+    assert verdict.registers == {
+        **{f"pcr{n}": bytes(48) for n in range(3, 16)},
+        "pcr16": compute_fake_measurement("image"),
+    }

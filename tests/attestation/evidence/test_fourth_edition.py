@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-import made_evidence
+import synthetic_evidence
 from comity.attestation.evidence.certificates import CertificatePool, parse_certificates
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.needed_endorsements import select_needed_endorsements
@@ -22,8 +22,8 @@ from comity.attestation.evidence.verifying import list_platform_caveats, verify_
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 from comity.protocol.serialization.encoding import encode
-from made_evidence import AUTHORITY, LEAF, Party
-from made_tpm import MadeTpm
+from fake_tpm import FakeTpm
+from synthetic_evidence import CA_EXTENSIONS, LEAF_EXTENSIONS, EcdsaSigner
 
 T, NONCE = 1_800_000_000, bytes(range(32))
 EDITIONS = (Edition.THIRD, Edition.FOURTH)
@@ -31,7 +31,7 @@ EDITIONS = (Edition.THIRD, Edition.FOURTH)
 
 def verdicts(made):
     return [
-        verify_evidence(made.kind, made.quoted, replace(made.given(T, NONCE), edition=each))
+        verify_evidence(made.kind, made.quoted, replace(made.build_verifier_context(T, NONCE), edition=each))
         for each in EDITIONS
     ]
 
@@ -54,7 +54,7 @@ def test_workloads_that_differ_only_in_the_hosts_data_are_two_platforms(kind, at
     plain, one, other = (
         [
             compute_platform_digest(kind, each)
-            for each in verdicts(getattr(made_evidence, kind)(NONCE, T, patch={at: data}))
+            for each in verdicts(getattr(synthetic_evidence, kind)(NONCE, T, patch={at: data}))
         ]
         for data in (b"\0", b"one", b"other")
     )
@@ -64,9 +64,11 @@ def test_workloads_that_differ_only_in_the_hosts_data_are_two_platforms(kind, at
 
 
 def test_a_chain_of_five_authorities_leads_to_its_root():
-    parties = [Party(f"authority {number}", 256) for number in range(6)]
-    files = [upper.certify(lower, AUTHORITY) for upper, lower in pairwise([parties[0], *parties])]
-    third, fourth = chains(files, parties[0].digest, parties[-1].certify(Party("end", 256), LEAF))
+    parties = [EcdsaSigner(f"authority {number}", 256) for number in range(6)]
+    files = [upper.certify(lower, CA_EXTENSIONS) for upper, lower in pairwise([parties[0], *parties])]
+    third, fourth = chains(
+        files, parties[0].digest, parties[-1].certify(EcdsaSigner("end", 256), LEAF_EXTENSIONS)
+    )
     assert "coalition upgrade" in third
     assert fourth == 7
 
@@ -101,7 +103,7 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
     ids=["good", "no alias check", "launched under older firmware"],
 )
 def test_a_publisher_can_demand_the_alias_check_and_the_firmware_at_launch(patch, tiers):
-    found = verdicts(made_evidence.snp(NONCE, T, patch=patch))
+    found = verdicts(synthetic_evidence.snp(NONCE, T, patch=patch))
     least = ("milan:4.0.24.219", "alias-check")
     assert [min(line.tier for line in check_firmware_requirements(each, least)) for each in found] == tiers
 
@@ -125,18 +127,18 @@ def test_azures_tdx_is_called_unsupported():
 
 
 def test_the_files_of_other_machines_displace_none_that_the_evidence_needs():
-    own, *fleet = (made_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
+    own, *fleet = (synthetic_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
     files = [*(each.quoted.certificates[0] for each in (*fleet, own)), *own.endorsements]
     assert select_needed_endorsements("snp", encode(HardwareEvidence(own.quoted.report)), files) == [
         19,
         20,
         21,
     ]
-    tpm = MadeTpm()
+    tpm = FakeTpm()
     assert select_needed_endorsements(
         "tpm2", encode(tpm.generate_quote(NONCE)), [*files, tpm.root.certificate]
     ) == [22]
-    quote = made_evidence.tdx(NONCE, T)
+    quote = synthetic_evidence.tdx(NONCE, T)
     count = len(quote.endorsements)
     assert select_needed_endorsements("tdx", encode(quote.quoted), quote.endorsements * 20) == list(
         range(count)

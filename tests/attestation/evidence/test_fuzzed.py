@@ -8,7 +8,7 @@ import pytest
 
 from comity.attestation.evidence.certificates import parse_x509_file
 from comity.attestation.evidence.verifying import verify_evidence
-from made_evidence import nitro, snp, tdx, tdx_collateral
+from synthetic_evidence import build_tdx_collateral, nitro, snp, tdx
 
 T, NONCE = 1_800_000_000, bytes(range(1, 33))
 OUTDATED = tdx(NONCE, T, status="OutOfDate", body_type=3)
@@ -16,7 +16,7 @@ EVIDENCE = {
     "snp": snp(NONCE, T, rsa=True),
     "turin": snp(NONCE, T, product="Turin", patch={0x30: b"\1"}),
     "tdx": OUTDATED,
-    "bundle": replace(OUTDATED, endorsements=tdx_collateral(T, "OutOfDate", bundle=True)),
+    "bundle": replace(OUTDATED, endorsements=build_tdx_collateral(T, "OutOfDate", bundle=True)),
     "nitro": nitro(NONCE, T, open_map=True),
 }
 
@@ -41,7 +41,9 @@ def damaged(data, dice):
 
 
 def tier(evidence, quoted=None, endorsements=None):
-    given = replace(evidence, endorsements=endorsements or evidence.endorsements).given(T, NONCE)
+    given = replace(evidence, endorsements=endorsements or evidence.endorsements).build_verifier_context(
+        T, NONCE
+    )
     verdict = verify_evidence(evidence.kind, quoted or evidence.quoted, given)
     for line in verdict.lines:
         assert not line.text.startswith("The verifier failed")

@@ -18,12 +18,20 @@ from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from comity.protocol.errors import DecodeError
 from comity.steps.evidence.devices import parse_attester
 from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, connect_to_tpm, parse_sized_buffer
-from made_tpm import ROOT, MadeTpm, Root, key_of, point_of, sha256, sized
-from software_tpm import software_tpm
+from fake_tpm import (
+    ROOT,
+    FakeTpm,
+    ManufacturerRoot,
+    add_length_prefix,
+    derive_private_key,
+    derive_public_point,
+    sha256,
+)
+from software_tpm import run_software_tpm
 
 NONCE, T = bytes(range(32)), 1_800_000_000
-GOOD = MadeTpm().generate_quote(NONCE)
-OTHER = MadeTpm("other").generate_quote(NONCE)
+GOOD = FakeTpm().generate_quote(NONCE)
+OTHER = FakeTpm("other").generate_quote(NONCE)
 FIELDS = ("report", "signature", "key", "registers")
 ENDORSED = (ROOT.certificate,)
 
@@ -40,12 +48,12 @@ def decided(verdict, tier, check, words):
 
 
 def resigned(report):
-    return replace(GOOD, report=report, signature=MadeTpm().signature(report))
+    return replace(GOOD, report=report, signature=FakeTpm().sign_report(report))
 
 
 @pytest.fixture(scope="module")
 def swtpm():
-    with software_tpm("IFX", model="SLB9670", elliptic=True) as running:
+    with run_software_tpm("IFX", model="SLB9670", elliptic=True) as running:
         yield running
 
 
@@ -55,7 +63,7 @@ def test_a_hardware_tpm_gets_tier_2():
     assert verdict.boot == {f"pcr{number}": sha256(bytes([number])) for number in PCRS[:-1]}
     assert verdict.registers == {"pcr15": bytes(32)}
     assert verdict.firmware == f"tpm-ifx:{0x0007_0055_0011_CB00}"
-    assert MadeTpm().generate_quote(NONCE) == GOOD
+    assert FakeTpm().generate_quote(NONCE) == GOOD
 
 
 def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
@@ -67,9 +75,9 @@ def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
 
 def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
     with connect_to_tpm(swtpm.path) as tpm:
-        body = sized(bytes(4)) + sized(bytes.fromhex(template)) + bytes(6)
+        body = add_length_prefix(bytes(4)) + add_length_prefix(bytes.fromhex(template)) + bytes(6)
         made = tpm.execute_command(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
-        asked = sized(NONCE) + b"\0\x10" + bytes.fromhex(selection)
+        asked = add_length_prefix(NONCE) + b"\0\x10" + bytes.fromhex(selection)
         answer = tpm.execute_command(
             TpmCommandCode.Quote, [tpm.track_handle(made, tpm.exit_stack)], asked, PASSWORD
         )[4:-5]
@@ -111,23 +119,25 @@ def test_other_keys_and_banks_of_swtpm_verify(swtpm, template):
 def test_both_salts_of_pss_verify(salt):
     key = rsa.generate_private_key(65537, 2048)
     public = bytes.fromhex("0001 000b 00050472 0000 0010 0016 000b 0800 00000000")
-    public += sized(key.public_key().public_numbers().n.to_bytes(256))
+    public += add_length_prefix(key.public_key().public_numbers().n.to_bytes(256))
     signature = key.sign(GOOD.report, padding.PSS(padding.MGF1(SHA256()), salt), SHA256())
-    assert judged(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + sized(signature))).tier == 1
+    assert (
+        judged(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + add_length_prefix(signature))).tier == 1
+    )
     decided(judged(replace(GOOD, key=public[:16] + b"\4" + public[17:])), 0, "form", "with SHA-2")
 
 
 @pytest.mark.parametrize(
     ("tpm", "words"),
     [
-        *((MadeTpm(maker=maker), "software TPM") for maker in ("GOOG", "MSFT", "AMZN", "VMW", "IBM")),
-        (MadeTpm(model="swtpm"), "software TPM"),
-        (MadeTpm(root=Root("swtpm-localca")), "software TPM"),
-        *((MadeTpm(firmware=date << 32), "software TPM") for date in (0x20170619, 0x20191023, 0x20240125)),
-        (MadeTpm(maker="ACME"), "not a known hardware TPM vendor: acme"),
-        (MadeTpm(maker="\n\x1b"), "not a known hardware TPM vendor: unknown"),
-        (MadeTpm(root=Root("Another root")), "'Another root' is missing"),
-        (MadeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
+        *((FakeTpm(maker=maker), "software TPM") for maker in ("GOOG", "MSFT", "AMZN", "VMW", "IBM")),
+        (FakeTpm(model="swtpm"), "software TPM"),
+        (FakeTpm(root=ManufacturerRoot("swtpm-localca")), "software TPM"),
+        *((FakeTpm(firmware=date << 32), "software TPM") for date in (0x20170619, 0x20191023, 0x20240125)),
+        (FakeTpm(maker="ACME"), "not a known hardware TPM vendor: acme"),
+        (FakeTpm(maker="\n\x1b"), "not a known hardware TPM vendor: unknown"),
+        (FakeTpm(root=ManufacturerRoot("Another root")), "'Another root' is missing"),
+        (FakeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
     ],
 )
 def test_a_tpm_that_is_not_shown_to_be_hardware_gets_tier_1(tpm, words):
@@ -138,13 +148,15 @@ def test_the_certificate_has_to_be_there_trusted_and_valid():
     decided(judged(GOOD, roots=frozenset()), 1, "maker", "is not trusted")
     for certificates in ((), (b"junk", *GOOD.certificates)):
         decided(judged(replace(GOOD, certificates=certificates)), 1, "maker", "no endorsement certificate")
-    old = ROOT.endorsing(key_of("tpm ek").public_key(), until=datetime(2020, 1, 1, tzinfo=UTC))
+    old = ROOT.issue_endorsement_certificate(
+        derive_private_key("tpm ek").public_key(), until=datetime(2020, 1, 1, tzinfo=UTC)
+    )
     decided(judged(replace(GOOD, certificates=(old,))), 1, "maker", "valid only")
 
 
 def test_a_revoked_tpm_gets_tier_0():
-    decided(judged(GOOD, ROOT.revoking(*GOOD.certificates)), 0, "maker", "revoked")
-    assert judged(GOOD, ROOT.revoking(*OTHER.certificates), b"junk").tier == 2
+    decided(judged(GOOD, ROOT.build_revocation_list(*GOOD.certificates)), 0, "maker", "revoked")
+    assert judged(GOOD, ROOT.build_revocation_list(*OTHER.certificates), b"junk").tier == 2
 
 
 @pytest.mark.parametrize("name", FIELDS)
@@ -158,8 +170,8 @@ def test_a_cut_or_extended_part_gets_tier_0(name):
 @pytest.mark.parametrize(
     ("quoted", "check", "words"),
     [
-        (MadeTpm().generate_quote(bytes(32)), "nonce", "a different request"),
-        (MadeTpm().generate_quote(NONCE + b"\0"), "nonce", "a different request"),
+        (FakeTpm().generate_quote(bytes(32)), "nonce", "a different request"),
+        (FakeTpm().generate_quote(NONCE + b"\0"), "nonce", "a different request"),
         (replace(GOOD, key=OTHER.key), "signature", "not signed"),
         (replace(GOOD, signature=OTHER.signature), "signature", "not signed"),
         (replace(GOOD, signature=b"\0\x18\0\x0c" + GOOD.signature[4:]), "signature", "different algorithms"),
@@ -181,7 +193,7 @@ def test_a_cut_or_extended_part_gets_tier_0(name):
         (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "invalid TPM registers"),
         *(
             (
-                MadeTpm(attributes=0x50472 ^ bit).generate_quote(NONCE),
+                FakeTpm(attributes=0x50472 ^ bit).generate_quote(NONCE),
                 "signature",
                 "must be a restricted signing key",
             )
@@ -194,7 +206,7 @@ def test_bad_evidence_gets_tier_0(quoted, check, words):
 
 
 def test_a_quote_that_leaves_out_a_register_gets_tier_1():
-    tpm = MadeTpm()
+    tpm = FakeTpm()
     tpm.pcrs[16] = tpm.pcrs.pop(7)
     verdict = judged(tpm.generate_quote(NONCE))
     decided(verdict, 1, "configuration", "registers: 7.")
@@ -221,8 +233,8 @@ def test_no_changed_quote_keeps_tier_2():
 
 def test_the_made_tpm_unwraps_only_its_own_secrets():
     (certificate, key), (other_certificate, other_key) = (
-        MadeTpm().get_identity(),
-        MadeTpm("other").get_identity(),
+        FakeTpm().get_identity(),
+        FakeTpm("other").get_identity(),
     )
     foreign = [
         wrap_secret_for_tpm(certificate, other_key, b"a"),
@@ -231,16 +243,19 @@ def test_the_made_tpm_unwraps_only_its_own_secrets():
         bytes(140),
     ]
     own = [wrap_secret_for_tpm(certificate, key, secret) for secret in (NONCE, b"c")]
-    assert MadeTpm().generate_quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
+    assert FakeTpm().generate_quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
 
 
 def test_nothing_is_wrapped_for_unusable_input():
-    certificate, key = MadeTpm().get_identity()
+    certificate, key = FakeTpm().get_identity()
     numbers = [(65537, 2**1023 + 1), (65537, 2**2047 + 2), (2**2000 + 1, 2**2047 + 1)]
     keys = [rsa.RSAPublicNumbers(*pair).public_key() for pair in numbers]
     keys.append(ec.derive_private_key(5, ec.SECP384R1()).public_key())
-    off_the_curve = certificate.replace(point_of("tpm ek"), bytes(64))
-    cases = [(bad, key, NONCE) for bad in (b"", certificate[:-1], off_the_curve, *map(ROOT.endorsing, keys))]
+    off_the_curve = certificate.replace(derive_public_point("tpm ek"), bytes(64))
+    cases = [
+        (bad, key, NONCE)
+        for bad in (b"", certificate[:-1], off_the_curve, *map(ROOT.issue_endorsement_certificate, keys))
+    ]
     cases += [(certificate, b"", NONCE), (certificate, key, b""), (certificate, key, bytes(33))]
     for case in cases:
         with pytest.raises(DecodeError):

@@ -27,8 +27,8 @@ from comity.attestation.logs.tree import (
 )
 from comity.attestation.logs.witness import parse_add_checkpoint_request
 from comity.protocol.errors import DecodeError
-from machine_tools import ROOT, cannot
-from made_logs import hashes_of
+from merkle_reference import make_subtree_hasher
+from system_tools import ROOT, skip_or_fail_in_ci
 
 pytestmark = pytest.mark.slow
 GO_STRING = r'"((?:[^"\\]|\\.)*)"'
@@ -37,7 +37,9 @@ GO_STRING = r'"((?:[^"\\]|\\.)*)"'
 def go_functions(name, package):
     """The text of each function in a Go file of a Debian package."""
     places = (top / "usr/share/gocode/src" / name for top in (Path("/"), ROOT / ".venv-merkle-vectors"))
-    path = next(filter(Path.exists, places), None) or cannot(f"no {name} is here: apt-get install {package}")
+    path = next(filter(Path.exists, places), None) or skip_or_fail_in_ci(
+        f"no {name} is here: apt-get install {package}"
+    )
     return dict(re.findall(r"^func (\w+)(.*?)^}$", path.read_text("utf-8"), re.MULTILINE | re.DOTALL))
 
 
@@ -65,10 +67,10 @@ def test_the_roots_and_proofs_of_certificate_transparency():
     # These vectors count leaves from 1, and the first one is invalid.
     for number, size, proof in paths:
         assert is_included(hash_leaf(leaves[number - 1]), number - 1, size, proof, roots[size]) == (size > 0)
-        assert build_inclusion_proof(number - 1, size, hashes_of(leaves)) == proof
+        assert build_inclusion_proof(number - 1, size, make_subtree_hasher(leaves)) == proof
     for old, size, proof in consistent:
         assert is_consistent(old, size, proof, roots[old], roots[size])
-        assert build_consistency_proof(old, size, hashes_of(leaves)) == proof
+        assert build_consistency_proof(old, size, make_subtree_hasher(leaves)) == proof
 
 
 @pytest.fixture(scope="module")

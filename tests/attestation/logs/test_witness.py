@@ -17,24 +17,39 @@ from comity.attestation.logs.witness import (
     verify_fork_proof,
 )
 from comity.protocol.errors import DecodeError
-from made_logs import ORIGIN, OTHER_KEY, certificate, flipped, ids, rfc_proof, rfc_root, signed, wrong_proofs
+from merkle_reference import (
+    ORIGIN,
+    OTHER_KEY,
+    build_corrupted_proofs,
+    build_node_certificate,
+    build_signed_checkpoint,
+    compute_rfc_consistency_proof,
+    compute_rfc_root,
+    flip_bit,
+    generate_record_ids,
+)
 
-LEAVES = ids(9)
+LEAVES = generate_record_ids(9)
 SIZES = list(combinations_with_replacement(range(1, len(LEAVES) + 1), 2))
-KNOWN = [certificate()]
+KNOWN = [build_node_certificate()]
 
 
 def over(leaves, **changes):
-    return signed(len(leaves), rfc_root(leaves), **changes)
+    return build_signed_checkpoint(len(leaves), compute_rfc_root(leaves), **changes)
 
 
 def forked(size, at):
-    return [flipped(leaf) if index == at else leaf for index, leaf in enumerate(LEAVES[:size])]
+    return [flip_bit(leaf) if index == at else leaf for index, leaf in enumerate(LEAVES[:size])]
 
 
 def proof_against(held, leaves, **changes):
     old = held.checkpoint.size
-    return build_fork_proof(held, over(leaves, **changes), rfc_proof(old, leaves), rfc_root(leaves[:old]))
+    return build_fork_proof(
+        held,
+        over(leaves, **changes),
+        compute_rfc_consistency_proof(old, leaves),
+        compute_rfc_root(leaves[:old]),
+    )
 
 
 def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
@@ -43,7 +58,7 @@ def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
         for at in range(size + 1):
             leaves = forked(size, at)
             request, new = (
-                AddCheckpointRequest(old, tuple(rfc_proof(old, leaves)), b""),
+                AddCheckpointRequest(old, tuple(compute_rfc_consistency_proof(old, leaves)), b""),
                 over(leaves).checkpoint,
             )
             assert can_cosign(held, request, new) == (at >= old)
@@ -61,10 +76,12 @@ def test_the_first_checkpoint_comes_from_the_size_zero_without_a_proof():
 
 
 def test_a_request_has_at_most_63_hashes():
-    longest = AddCheckpointRequest(1, tuple(ids(63)), b"note")
+    longest = AddCheckpointRequest(1, tuple(generate_record_ids(63)), b"note")
     assert parse_add_checkpoint_request(longest.to_bytes()) == longest
     with pytest.raises(DecodeError):
-        parse_add_checkpoint_request(AddCheckpointRequest(1, tuple(ids(64)), b"note").to_bytes())
+        parse_add_checkpoint_request(
+            AddCheckpointRequest(1, tuple(generate_record_ids(64)), b"note").to_bytes()
+        )
 
 
 @pytest.mark.slow
@@ -78,9 +95,13 @@ def test_any_changed_leaf_gives_a_proof_that_readers_accept():
 def test_no_proof_is_made_or_accepted_against_one_history():
     form = proof_against(over(LEAVES), forked(9, 0))
     for old, size in SIZES:
-        held, new, right = over(LEAVES[:old]), over(LEAVES[:size]), rfc_proof(old, LEAVES[:size])
-        proofs = [right, rfc_proof(old, forked(size, 0)), *wrong_proofs(right)]
-        roots = [held.checkpoint.root, new.checkpoint.root, rfc_root(forked(old, 0))]
+        held, new, right = (
+            over(LEAVES[:old]),
+            over(LEAVES[:size]),
+            compute_rfc_consistency_proof(old, LEAVES[:size]),
+        )
+        proofs = [right, compute_rfc_consistency_proof(old, forked(size, 0)), *build_corrupted_proofs(right)]
+        roots = [held.checkpoint.root, new.checkpoint.root, compute_rfc_root(forked(old, 0))]
         for proof, root in product(proofs, roots):
             assert build_fork_proof(held, new, proof, root) is None
             assert build_fork_proof(new, held, proof, root) is None
@@ -95,7 +116,7 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
     held, other = over(LEAVES[:5]), forked(9, 2)
     proof = proof_against(held, other)
     assert proof_against(held, other, origin=f"{ORIGIN}/1800000000") is None
-    both = [*KNOWN, certificate(OTHER_KEY)]
+    both = [*KNOWN, build_node_certificate(OTHER_KEY)]
     assert verify_fork_proof(proof, both) == held
     assert verify_fork_proof(proof, both[1:]) is None
     for wrong in (
@@ -114,9 +135,9 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
 @pytest.mark.parametrize(("depth", "is_made"), [(62, True), (63, False)])
 def test_no_proof_is_made_that_is_too_long_for_its_readers(depth, is_made):
     """A liar needs only one path of a huge tree. A witness would publish an unreadable proof for each request."""
-    size, (root, held_root) = 2 ** (depth - 1) + 1, ids(2)
+    size, (root, held_root) = 2 ** (depth - 1) + 1, generate_record_ids(2)
     path = build_consistency_proof(1, size, lambda *_: root)
-    new = signed(size, compute_roots_from_proof(1, size, path, root)[1])
-    proof = build_fork_proof(signed(1, held_root), new, path, root)
+    new = build_signed_checkpoint(size, compute_roots_from_proof(1, size, path, root)[1])
+    proof = build_fork_proof(build_signed_checkpoint(1, held_root), new, path, root)
     assert len(path) == depth
     assert verify_fork_proof(proof, KNOWN) if is_made else proof is None

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import policy_worlds
+import policy_requests
 from comity.attestation.policy import engine
 from comity.attestation.policy.engine import (
     COLUMN_GROUPS_MAX,
@@ -45,22 +45,22 @@ from comity.protocol.bodies.outcome import (
 )
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.encoding import encode
-from policy_worlds import (
+from policy_requests import (
     BASE,
     FORBIDS,
     PERMITS,
     REQUEST,
-    any_request,
-    digest_of_many,
-    numbered,
-    outcome,
-    with_context,
+    build_request_with_context,
+    evaluate_request,
+    generate_random_request,
+    hash_random_outcomes,
+    join_rules_with_ids,
 )
 
 FULL = build_full_extent(3, 5)
 PERMIT_ALL = "permit (principal, action, resource);"
 
-requests = st.integers(0, 2**32).map(lambda seed: any_request(random.Random(seed)))
+requests = st.integers(0, 2**32).map(lambda seed: generate_random_request(random.Random(seed)))
 forbids = st.lists(st.sampled_from(FORBIDS), max_size=5, unique=True)
 permits = st.lists(st.sampled_from(PERMITS), max_size=3, unique=True)
 
@@ -77,17 +77,17 @@ def cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
 
 
 def test_a_bundle_without_rules_permits_nothing() -> None:
-    said = outcome("")
+    said = evaluate_request("")
     assert said.mode is OutcomeKind.REFUSE
     assert cause("no_authority") in said.causes
 
 
 def test_a_permit_alone_executes() -> None:
-    assert outcome(BASE) == Outcome(mode=OutcomeKind.EXECUTE, extent=FULL)
+    assert evaluate_request(BASE) == Outcome(mode=OutcomeKind.EXECUTE, extent=FULL)
 
 
 def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
-    said = outcome('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
+    said = evaluate_request('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
     assert (said.mode, cause("no_authority") in said.causes) == (OutcomeKind.REFUSE, True)
 
 
@@ -103,13 +103,15 @@ def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
 )
 def test_a_satisfied_forbid_is_no_permit(forbid: str) -> None:
     """Cedar names no permit beside a satisfied forbid: a restriction alone must not be taken for one."""
-    said = outcome(f'@id("f") {forbid} @id("c") permit (principal, action == Action::"include", resource);')
+    said = evaluate_request(
+        f'@id("f") {forbid} @id("c") permit (principal, action == Action::"include", resource);'
+    )
     assert said.mode is OutcomeKind.REFUSE
     assert cause("no_authority") in said.causes
 
 
 def test_columns_that_nothing_permits_are_left_out() -> None:
-    said = outcome(
+    said = evaluate_request(
         '@id("m") permit (principal, action == Action::"materialize", resource);'
         '@id("c") permit (principal, action == Action::"include", resource) when { resource.named };'
     )
@@ -120,7 +122,7 @@ def test_columns_that_nothing_permits_are_left_out() -> None:
 
 def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
     rules = '@id("m") permit (principal, action == Action::"materialize", resource);'
-    said = outcome(rules, replace(REQUEST, columns=()))
+    said = evaluate_request(rules, replace(REQUEST, columns=()))
     assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=build_full_extent(3, 0))
 
 
@@ -128,7 +130,9 @@ def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
 
 
 def test_refuse() -> None:
-    said = outcome(BASE + '@id("f") @mode("refuse") @reason("wrong") forbid (principal, action, resource);')
+    said = evaluate_request(
+        BASE + '@id("f") @mode("refuse") @reason("wrong") forbid (principal, action, resource);'
+    )
     assert said.mode is OutcomeKind.REFUSE
     assert said.causes == (cause("wrong", "f", columns="inst,time,age,note,status"),)
 
@@ -139,7 +143,7 @@ def test_defer_names_what_is_needed() -> None:
         'forbid (principal, action == Action::"materialize", resource)'
         'unless { context.approvals.contains("health/dpo") };'
     )
-    said = outcome(BASE + rule)
+    said = evaluate_request(BASE + rule)
     assert said.mode is OutcomeKind.DEFER
     # In the order of their canonical bytes.
     assert said.needs == (
@@ -147,7 +151,10 @@ def test_defer_names_what_is_needed() -> None:
         Need(code="approval", parameters={"class": "health/dpo"}),
     )
     assert said.causes == (cause("dpo_missing", "f"),)
-    assert outcome(BASE + rule, with_context(approvals=("health/dpo",))).mode is OutcomeKind.EXECUTE
+    assert (
+        evaluate_request(BASE + rule, build_request_with_context(approvals=("health/dpo",))).mode
+        is OutcomeKind.EXECUTE
+    )
 
 
 LEAVE_OUT = (
@@ -157,7 +164,7 @@ LEAVE_OUT = (
 
 
 def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
-    said = outcome(BASE + LEAVE_OUT.format("restrict", ""))
+    said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""))
     assert said.mode is OutcomeKind.RESTRICT
     assert said.extent == columns((1, 1), (3, 4))
     assert said.causes == (cause("quasi", "f", columns="inst,age"),)
@@ -165,13 +172,13 @@ def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
 
 @pytest.mark.parametrize(("mode", "more"), [("refuse", ""), ("defer", '@needs("approval(class=x)")')])
 def test_what_is_wrong_with_one_column_bites_the_whole_class(mode: str, more: str) -> None:
-    said = outcome(BASE + LEAVE_OUT.format(mode, more))
+    said = evaluate_request(BASE + LEAVE_OUT.format(mode, more))
     assert (said.mode, said.extent) == (OutcomeKind(mode), FULL)
     assert said.causes == (cause("quasi", "f", columns="inst,age"),)
 
 
 def test_columns_that_are_all_left_out_refuse() -> None:
-    said = outcome(
+    said = evaluate_request(
         BASE
         + '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource);'
     )
@@ -181,7 +188,7 @@ def test_columns_that_are_all_left_out_refuse() -> None:
 
 def test_a_rule_about_columns_is_silent_where_there_are_none() -> None:
     request = replace(REQUEST, columns=())
-    assert outcome(BASE + LEAVE_OUT.format("refuse", ""), request).mode is OutcomeKind.EXECUTE
+    assert evaluate_request(BASE + LEAVE_OUT.format("refuse", ""), request).mode is OutcomeKind.EXECUTE
 
 
 OBLIGE = (
@@ -191,7 +198,7 @@ OBLIGE = (
 
 
 def test_a_restriction_of_the_class_obliges() -> None:
-    said = outcome(BASE + OBLIGE.format("min_group_rows(rows=5)"))
+    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"))
     assert (said.mode, said.extent) == (OutcomeKind.RESTRICT, FULL)
     assert said.obligations == (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     assert said.causes == (cause("small_groups", "f"),)
@@ -199,7 +206,7 @@ def test_a_restriction_of_the_class_obliges() -> None:
 
 def test_a_column_that_the_rule_names_stays() -> None:
     request = replace(REQUEST, rows_by="")
-    said = outcome(BASE + OBLIGE.format("min_group_rows(column=ward,rows=5);other"), request)
+    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(column=ward,rows=5);other"), request)
     assert said.obligations == (
         Obligation(code="other"),
         Obligation(code="min_group_rows", parameters={"column": "ward", "rows": 5}),
@@ -207,7 +214,7 @@ def test_a_column_that_the_rule_names_stays() -> None:
 
 
 def test_rows_that_no_column_partitions_are_refused() -> None:
-    said = outcome(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
+    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
     assert (said.mode, said.obligations) == (OutcomeKind.REFUSE, ())
     assert said.causes == (cause("small_groups", "f"), cause("rows_by_missing", "f"))
 
@@ -217,7 +224,7 @@ def test_a_rule_that_fires_on_class_and_columns_is_one_cause() -> None:
         '@id("f") @mode("defer") @reason("r") @needs("tier(at_least=2)") forbid (principal, action, resource)'
         "when { context.tier < 2 };"
     )
-    assert outcome(BASE + rule).causes == (cause("r", "f", columns="inst,time,age,note,status"),)
+    assert evaluate_request(BASE + rule).causes == (cause("r", "f", columns="inst,time,age,note,status"),)
 
 
 # Causes stay small
@@ -226,7 +233,7 @@ def test_a_rule_that_fires_on_class_and_columns_is_one_cause() -> None:
 def test_names_of_columns_are_cut_at_whole_names() -> None:
     names = [f"column_{number:03}" for number in range(40)]
     request = replace(REQUEST, columns=tuple(ColumnFacts(name, "quasi_identifier") for name in names))
-    (said,) = outcome(BASE + LEAVE_OUT.format("defer", '@needs("x")'), request).causes
+    (said,) = evaluate_request(BASE + LEAVE_OUT.format("defer", '@needs("x")'), request).causes
     # 17 names of 10 characters with a comma after each but the last: 186; an eighteenth would make 197.
     assert said.parameters == {"columns": ",".join(names[:18]), "columns_more": 22}
     assert len(str(said.parameters["columns"])) == 197
@@ -234,14 +241,14 @@ def test_names_of_columns_are_cut_at_whole_names() -> None:
 
 def test_a_name_too_long_for_a_cause_is_counted() -> None:
     request = replace(REQUEST, columns=(ColumnFacts("x" * 201, "quasi_identifier"), ColumnFacts("y")))
-    said = outcome(BASE + LEAVE_OUT.format("restrict", ""), request)
+    said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""), request)
     assert said.causes == (cause("quasi", "f", columns_more=1),)
 
 
 def test_too_many_kinds_of_column_are_refused_unseen() -> None:
     kinds = tuple(ColumnFacts(f"c{n}", f"k{n}") for n in range(COLUMN_GROUPS_MAX + 1))
-    assert outcome(BASE, replace(REQUEST, columns=kinds[:-1])).mode is OutcomeKind.EXECUTE
-    said = outcome(BASE, replace(REQUEST, columns=kinds))
+    assert evaluate_request(BASE, replace(REQUEST, columns=kinds[:-1])).mode is OutcomeKind.EXECUTE
+    said = evaluate_request(BASE, replace(REQUEST, columns=kinds))
     assert said.mode is OutcomeKind.REFUSE
     assert said.causes == (cause("column_groups_many", groups=33, groups_max=32),)
 
@@ -277,7 +284,7 @@ def test_rules_see_the_facts(condition: str, *, holds: bool) -> None:
     rule = (
         '@id("f") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource)'
     )
-    said = outcome(f"{BASE}{rule} when {{ {condition} }};")
+    said = evaluate_request(f"{BASE}{rule} when {{ {condition} }};")
     assert said.mode is (OutcomeKind.REFUSE if holds else OutcomeKind.EXECUTE)
 
 
@@ -287,7 +294,9 @@ def test_rules_see_how_far_authority_was_delegated(depth: int) -> None:
         REQUEST, delegators=tuple(f"spiffe://clinic.example/operator/{n}" for n in range(depth))
     )
     rule = '@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource) when { principal.depth > 1 };'
-    assert outcome(BASE + rule, request).mode is (OutcomeKind.REFUSE if depth > 1 else OutcomeKind.EXECUTE)
+    assert evaluate_request(BASE + rule, request).mode is (
+        OutcomeKind.REFUSE if depth > 1 else OutcomeKind.EXECUTE
+    )
 
 
 @pytest.mark.parametrize(
@@ -310,8 +319,11 @@ def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: st
     rule = (
         f'@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource) when {{ {condition} }};'
     )
-    assert outcome(BASE + rule, with_context(**facts)).mode is OutcomeKind.REFUSE
-    assert outcome(BASE + rule.replace("when", "unless"), with_context(**facts)).mode is OutcomeKind.EXECUTE
+    assert evaluate_request(BASE + rule, build_request_with_context(**facts)).mode is OutcomeKind.REFUSE
+    assert (
+        evaluate_request(BASE + rule.replace("when", "unless"), build_request_with_context(**facts)).mode
+        is OutcomeKind.EXECUTE
+    )
 
 
 @pytest.mark.parametrize(
@@ -328,7 +340,9 @@ def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: st
 )
 def test_rules_about_columns_see_the_asset(condition: str, left_out: str) -> None:
     rule = '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource)'
-    assert outcome(f"{BASE}{rule} when {{ {condition} }};").causes == (cause("r", "f", columns=left_out),)
+    assert evaluate_request(f"{BASE}{rule} when {{ {condition} }};").causes == (
+        cause("r", "f", columns=left_out),
+    )
 
 
 def test_classes_that_lie_within_each_other_come_to_an_end() -> None:
@@ -338,13 +352,13 @@ def test_classes_that_lie_within_each_other_come_to_an_end() -> None:
 @pytest.mark.parametrize(
     "build",
     [
-        lambda: with_context(tier=4),
-        lambda: with_context(tier=True),
-        lambda: with_context(weight=-1),
-        lambda: with_context(weight=0.5),
-        lambda: with_context(fresh=1),
-        lambda: with_context(purpose=b"survival"),
-        lambda: with_context(approvals=(1,)),
+        lambda: build_request_with_context(tier=4),
+        lambda: build_request_with_context(tier=True),
+        lambda: build_request_with_context(weight=-1),
+        lambda: build_request_with_context(weight=0.5),
+        lambda: build_request_with_context(fresh=1),
+        lambda: build_request_with_context(purpose=b"survival"),
+        lambda: build_request_with_context(approvals=(1,)),
         lambda: replace(REQUEST, kind="robot"),
         lambda: replace(REQUEST, items=0),
         lambda: replace(REQUEST, columns=tuple(ColumnFacts(str(n)) for n in range(10_001))),
@@ -361,14 +375,16 @@ def test_facts_of_another_type_or_beyond_their_bound_are_our_own_fault(build: An
 
 
 def permitted(rules: list[str]) -> str:
-    return numbered(PERMIT_ALL, *rules)
+    return join_rules_with_ids(PERMIT_ALL, *rules)
 
 
 @pytest.mark.slow
 @given(forbids, st.integers(0, 2**32))
 def test_equal_facts_give_equal_bytes(rules: list[str], seed: int) -> None:
-    first, again = any_request(random.Random(seed)), any_request(random.Random(seed))
-    assert encode(outcome(permitted(rules), first)) == encode(outcome(permitted(rules), again))
+    first, again = generate_random_request(random.Random(seed)), generate_random_request(random.Random(seed))
+    assert encode(evaluate_request(permitted(rules), first)) == encode(
+        evaluate_request(permitted(rules), again)
+    )
 
 
 @pytest.mark.slow
@@ -376,9 +392,11 @@ def test_equal_facts_give_equal_bytes(rules: list[str], seed: int) -> None:
 def test_the_order_of_rules_does_not_matter(
     some: list[str], rules: list[str], request: PolicyRequest, source: random.Random
 ) -> None:
-    lines = numbered(*some, *rules).splitlines()
+    lines = join_rules_with_ids(*some, *rules).splitlines()
     mixed = source.sample(lines, len(lines))
-    assert encode(outcome("\n".join(lines), request)) == encode(outcome("\n".join(mixed), request))
+    assert encode(evaluate_request("\n".join(lines), request)) == encode(
+        evaluate_request("\n".join(mixed), request)
+    )
 
 
 @pytest.mark.slow
@@ -386,7 +404,10 @@ def test_the_order_of_rules_does_not_matter(
 def test_a_forbid_more_never_raises_the_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
-    said = [outcome(numbered(*some, *rules[:count]), request) for count in range(len(rules) + 1)]
+    said = [
+        evaluate_request(join_rules_with_ids(*some, *rules[:count]), request)
+        for count in range(len(rules) + 1)
+    ]
     for before, after in itertools.pairwise(said):
         assert after.mode.rank <= before.mode.rank
         assert is_extent_within(after.extent, before.extent)
@@ -399,7 +420,10 @@ def test_a_forbid_more_never_raises_the_outcome(
 def test_a_permit_more_never_lowers_the_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
-    said = [outcome(numbered(*rules, *some[:count]), request) for count in range(len(some) + 1)]
+    said = [
+        evaluate_request(join_rules_with_ids(*rules, *some[:count]), request)
+        for count in range(len(some) + 1)
+    ]
     for before, after in itertools.pairwise(said):
         assert after.mode.rank >= before.mode.rank
         assert is_extent_within(before.extent, after.extent)
@@ -410,13 +434,13 @@ def test_a_permit_more_never_lowers_the_outcome(
 def test_a_bundle_is_the_meet_of_its_forbids(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
-    lines = numbered(*some, *rules).splitlines()
+    lines = join_rules_with_ids(*some, *rules).splitlines()
     allowed, denied = lines[: len(some)], lines[len(some) :]
     full = build_full_extent(request.items, len(request.columns))
-    combined = outcome("\n".join(allowed), request)
+    combined = evaluate_request("\n".join(allowed), request)
     for line in denied:
-        combined = combine_outcomes(combined, outcome("\n".join([*allowed, line]), request), full)
-    assert outcome("\n".join(lines), request) == combined
+        combined = combine_outcomes(combined, evaluate_request("\n".join([*allowed, line]), request), full)
+    assert evaluate_request("\n".join(lines), request) == combined
 
 
 EVERYTHING = frozenset(
@@ -432,7 +456,7 @@ def test_what_the_engine_is_not_told_changes_nothing(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     """Our evaluation without what no rule reads, against the engine's own with everything and with the schema."""
-    compiled = compile_rules(numbered(*some, *rules))
+    compiled = compile_rules(join_rules_with_ids(*some, *rules))
     groups = list(dict.fromkeys((column.column_class, column.named) for column in request.columns))
 
     def ask() -> list[list[str]]:
@@ -462,7 +486,7 @@ def test_what_the_engine_is_not_told_changes_nothing(
         return found
 
     satisfied = run_on_deep_stack(ask)
-    said = outcome(numbered(*some, *rules), request)
+    said = evaluate_request(join_rules_with_ids(*some, *rules), request)
     fired = {rule for each in satisfied for rule in each}
     effects = {rule.id: rule.effect for rule in compiled.rules}
     assert {each.rule for each in said.causes if each.rule} == {r for r in fired if effects[r] == "forbid"}
@@ -498,7 +522,7 @@ def test_the_engine_is_asked_once_for_equal_facts() -> None:
 
 @pytest.mark.slow
 def test_outcomes_are_equal_in_every_process() -> None:
-    program = policy_worlds.__file__
+    program = policy_requests.__file__
     started = [
         subprocess.Popen(
             [sys.executable, program],
@@ -509,7 +533,7 @@ def test_outcomes_are_equal_in_every_process() -> None:
         for seed in ("0", "1", "4242")
     ]
     digests = {process.communicate(timeout=60)[0].strip() for process in started}
-    assert digests == {digest_of_many()}
+    assert digests == {hash_random_outcomes()}
 
 
 def test_a_fault_is_no_outcome() -> None:
@@ -517,14 +541,17 @@ def test_a_fault_is_no_outcome() -> None:
         f'{BASE}@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'
         "when { context.weight * 9223372036854775807 > 1 };"
     )
-    said = evaluate_rules(rules, with_context(weight=2))
+    said = evaluate_rules(rules, build_request_with_context(weight=2))
     assert said == PolicyFault("policy_rule_error")
-    assert isinstance(evaluate_rules(rules, with_context(weight=1)), Outcome)
+    assert isinstance(evaluate_rules(rules, build_request_with_context(weight=1)), Outcome)
 
 
 @pytest.mark.slow
 def test_any_request_is_any() -> None:
     """The arbitrary requests reach every mode, so that the laws above are about something."""
     source = random.Random(1)
-    modes = {outcome(permitted(source.sample(FORBIDS, 2)), any_request(source)).mode for _ in range(40)}
+    modes = {
+        evaluate_request(permitted(source.sample(FORBIDS, 2)), generate_random_request(source)).mode
+        for _ in range(40)
+    }
     assert modes == set(OutcomeKind)

@@ -19,7 +19,7 @@ from comity.attestation.policy.rules import compile_rules, read_cedar_schema
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.serialization.encoding import encode
-from policy_worlds import BASE, REQUEST, outcome, with_context
+from policy_requests import BASE, REQUEST, build_request_with_context, evaluate_request
 
 FORBID = '@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'
 OVERFLOW = "context.weight * 9223372036854775807 > 1"
@@ -43,14 +43,16 @@ def test_a_forbid_that_errs_is_skipped_and_permits() -> None:
     )
     assert plainly(policies, {"weight": 2}).allowed
 
-    said = evaluate_rules(compile_rules(f"{BASE}{FORBID} when {{ {OVERFLOW} }};"), with_context(weight=2))
+    said = evaluate_rules(
+        compile_rules(f"{BASE}{FORBID} when {{ {OVERFLOW} }};"), build_request_with_context(weight=2)
+    )
     assert said == PolicyFault("policy_rule_error")
 
 
 def test_a_permit_that_errs_is_a_fault_too() -> None:
     """Another permit may be satisfied; but peers must not differ in which errors they overlook."""
     rules = compile_rules(f'{BASE}@id("p") permit (principal, action, resource) when {{ {OVERFLOW} }};')
-    assert evaluate_rules(rules, with_context(weight=2)) == PolicyFault("policy_rule_error")
+    assert evaluate_rules(rules, build_request_with_context(weight=2)) == PolicyFault("policy_rule_error")
 
 
 def test_a_misspelt_attribute_errs_and_permits() -> None:
@@ -66,7 +68,7 @@ def test_a_fact_of_another_type_decides_nothing() -> None:
     assert said.diagnostics.errors
 
     with pytest.raises(LocalProtocolError):
-        with_context(tier="2")
+        build_request_with_context(tier="2")
 
 
 @pytest.mark.parametrize("rule", [BASE, f"{BASE}{FORBID} when {{ context.weight > 1 }};"])
@@ -74,7 +76,7 @@ def test_a_float_never_enters(rule: str) -> None:
     assert plainly(rule, {"weight": 0.5}).decision is cedarpy.Decision.NoDecision
 
     with pytest.raises(LocalProtocolError):
-        with_context(weight=0.5)
+        build_request_with_context(weight=0.5)
     with pytest.raises(DecodeError):
         compile_rules(f"{BASE}{FORBID} when {{ context.weight > 0.5 }};")
     with pytest.raises(DecodeError, match="operator_unsupported"):
@@ -94,8 +96,8 @@ def test_beside_a_forbid_the_engine_keeps_silent_on_permits() -> None:
     assert plainly(forbid + permit, {}).diagnostics.reasons == ["policy0"]
 
     rule = '@id("f") @mode("defer") @reason("r") @needs("x") forbid (principal, action, resource);'
-    assert outcome(rule).mode is OutcomeKind.REFUSE
-    assert outcome(BASE + rule).mode is OutcomeKind.DEFER
+    assert evaluate_request(rule).mode is OutcomeKind.REFUSE
+    assert evaluate_request(BASE + rule).mode is OutcomeKind.DEFER
 
 
 def test_names_of_rules_by_their_place_change_with_it() -> None:
@@ -104,7 +106,7 @@ def test_names_of_rules_by_their_place_change_with_it() -> None:
     filler = "".join(
         f'@id("p{n}") permit (principal, action, resource) when {{ context.tier > {n} }};' for n in range(3)
     )
-    before, after = outcome(first + filler + BASE), outcome(filler + BASE + first)
+    before, after = evaluate_request(first + filler + BASE), evaluate_request(filler + BASE + first)
     assert [cause.rule for cause in before.causes] == ["f"]
     assert encode(before) == encode(after)
 
@@ -115,7 +117,7 @@ def test_reasons_come_in_no_order() -> None:
         f'@id("f{n:02}") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource);'
         for n in range(20)
     )
-    said = outcome(BASE + rules)
+    said = evaluate_request(BASE + rules)
     assert [cause.rule for cause in said.causes] == [f"f{n:02}" for n in range(20)]
 
 
@@ -157,9 +159,9 @@ def test_facts_are_never_read_as_syntax(text: str) -> None:
     )
     same = "resource.name == context.purpose && resource.realm == context.purpose"
     forbid = FORBID.replace("action,", 'action == Action::"materialize",')
-    assert outcome(f"{BASE}{forbid} when {{ {same} }};", request).mode is OutcomeKind.REFUSE
+    assert evaluate_request(f"{BASE}{forbid} when {{ {same} }};", request).mode is OutcomeKind.REFUSE
     other = f'{same} && principal in AuthorityClass::"health"'
-    assert outcome(f"{BASE}{forbid} when {{ {other} }};", request).mode is OutcomeKind.EXECUTE
+    assert evaluate_request(f"{BASE}{forbid} when {{ {other} }};", request).mode is OutcomeKind.EXECUTE
 
 
 def test_the_vocabulary_is_the_engines_and_no_bundles() -> None:
@@ -184,6 +186,6 @@ def test_the_schema_is_read_by_the_engine() -> None:
 
 
 def test_an_outcome_is_never_a_fault_and_a_fault_never_an_outcome() -> None:
-    said = outcome(BASE)
+    said = evaluate_request(BASE)
     assert isinstance(said, Outcome)
     assert not isinstance(PolicyFault("policy_rule_error"), Outcome)

@@ -8,7 +8,7 @@ from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.nesting_guard import PROBLEMS_MAX
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
-from policy_worlds import BASE
+from policy_requests import BASE
 
 PERMIT = '@id("a") permit (principal, action == Action::"include", resource)'
 FORBID = (

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from comity.attestation.policy.classification_lint import lint_classification
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Purpose
 from comity.protocol.serialization.identifiers import matches_pattern
-from world import NORTH, SOUTH, policy_body
+from memory_coalition import NORTH, SOUTH, build_policy_body
 
 MEMBERS = (NORTH, SOUTH)
 
@@ -25,7 +25,7 @@ def entry(text: str) -> AssetRule:
 
 
 def policy(*entries: str, purpose: tuple[str, ...] = ()) -> Policy:
-    return policy_body(assets=tuple(map(entry, entries)), purposes=(Purpose("study", purpose),))
+    return build_policy_body(assets=tuple(map(entry, entries)), purposes=(Purpose("study", purpose),))
 
 
 def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:

@@ -14,9 +14,9 @@ from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Epoch, Policy, Purpose
 from comity.protocol.serialization.body_decoding import decode_body
-from command_line import comity
-from policy_worlds import BASE
-from world import NORTH, RULES, World, policy_body, taxonomy_body
+from command_line import run_comity
+from memory_coalition import NORTH, RULES, MemoryCoalition, build_policy_body, build_taxonomy_body
+from policy_requests import BASE
 
 ROOT = Path(__file__).resolve().parents[3]
 WRITE = (
@@ -30,7 +30,7 @@ NEVER, UNKNOWN = "never_satisfied", "name_unpublished"
 @pytest.fixture(scope="module")
 def names() -> PolicyNames:
     """All that can be known of a bundle: taxonomy, classification and epoch."""
-    world = World()
+    world = MemoryCoalition()
     epoch = decode_body(world.genesis)
     assert isinstance(epoch, Epoch)
     return PolicyNames.from_policy(world.policy, world.taxonomy, epoch)
@@ -369,15 +369,15 @@ def site_problems(site: Path) -> tuple[object, ...]:
 
 def test_nothing_is_wrong_with_the_rules_of_the_tests(names: PolicyNames) -> None:
     assert lint_rules(RULES) == ()
-    assert lint_rules(RULES, PolicyNames.from_policy(policy_body(), taxonomy_body())) == ()
+    assert lint_rules(RULES, PolicyNames.from_policy(build_policy_body(), build_taxonomy_body())) == ()
     assert lint_rules(RULES, names) == ()
 
 
 def test_what_other_policies_of_the_epoch_publish_is_known() -> None:
     rule = HEAD + 'when { context.input_classes.contains("imaging") };\n' + BASE
-    other = policy_body(assets=(AssetRule("*/scans", "imaging"),))
-    assert [each.code for each in lint_rules(rule, PolicyNames.from_policy(policy_body()))] == [UNKNOWN]
-    assert lint_rules(rule, PolicyNames.from_policy(policy_body(), others=(other,))) == ()
+    other = build_policy_body(assets=(AssetRule("*/scans", "imaging"),))
+    assert [each.code for each in lint_rules(rule, PolicyNames.from_policy(build_policy_body()))] == [UNKNOWN]
+    assert lint_rules(rule, PolicyNames.from_policy(build_policy_body(), others=(other,))) == ()
 
 
 def test_a_pattern_that_no_classed_asset_matches() -> None:
@@ -393,18 +393,18 @@ def test_warnings_fail_the_command_only_where_it_is_strict(
 ) -> None:
     rules = tmp_path / "policy.cedar"
     rules.write_text(f"{BASE}{HEAD}when {{ context.tier >= {tier} }};\n", encoding="utf-8")
-    relaxed = comity("policy", "lint", rules, "--json").json
+    relaxed = run_comity("policy", "lint", rules, "--json").json
     assert said.items() <= relaxed.items()
-    assert comity("policy", "lint", rules, "--strict", "--json", status=int(bool(said))).json == relaxed
+    assert run_comity("policy", "lint", rules, "--strict", "--json", status=int(bool(said))).json == relaxed
 
 
 def test_the_command_knows_the_classification(tmp_path: Path) -> None:
     for name, text in (("policy.toml", POLICY_TEMPLATE), ("policy.cedar", RULES_TEMPLATE)):
         (tmp_path / name).write_text(text, encoding="utf-8")
-    comity("policy", "lint", tmp_path / "policy.toml", "--strict")
+    run_comity("policy", "lint", tmp_path / "policy.toml", "--strict")
     with (tmp_path / "policy.cedar").open("a", encoding="utf-8") as rules:
         rules.write(HEAD + 'when { resource.name == "clinic.example/realeased" };')
-    problems = comity("policy", "lint", tmp_path / "policy.toml", "--strict", "--json", status=1).json[
+    problems = run_comity("policy", "lint", tmp_path / "policy.toml", "--strict", "--json", status=1).json[
         "problems"
     ]
     assert [(p["code"], p["hint"]) for p in problems] == [(UNKNOWN, "clinic.example/released?")]

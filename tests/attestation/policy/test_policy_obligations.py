@@ -11,7 +11,7 @@ from comity.node.coalition.policy_editions import require_supported_rules
 from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from world import policy_body, taxonomy_body
+from memory_coalition import build_policy_body, build_taxonomy_body
 
 BASE = """
 @id("base") permit (principal, action == Action::"materialize", resource);
@@ -21,7 +21,7 @@ MONTHLY = tuple(ColumnClass(name, "plain") for name in ("month", "patients"))
 
 
 def names(*assets: AssetRule) -> PolicyNames:
-    return PolicyNames.from_policy(policy_body(assets=assets))
+    return PolicyNames.from_policy(build_policy_body(assets=assets))
 
 
 def obliging(obligation: str, name: str = "a", of: str = 'in DataClass::"counts"') -> str:
@@ -249,7 +249,8 @@ def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
         AuthorityClass("office", 1),
     )
     known = PolicyNames.from_policy(
-        policy_body(assets=(AssetRule("*/v", "counts"),)), replace(taxonomy_body(), classes=classes)
+        build_policy_body(assets=(AssetRule("*/v", "counts"),)),
+        replace(build_taxonomy_body(), classes=classes),
     )
     rule = f'@id("a") {DEFER} @needs("approval(class=%s)") {FORBID}) unless {{ %s }};'
     reads = 'context.approvals.contains("office")'

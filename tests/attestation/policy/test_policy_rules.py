@@ -13,7 +13,7 @@ from comity.attestation.policy.rules import REPORTED_MAX, compile_rules, read_ce
 from comity.protocol.bodies.outcome import Need, Obligation, OutcomeKind
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN
-from policy_worlds import BASE
+from policy_requests import BASE
 
 RULES = """
 @id("base")  permit (principal, action, resource);

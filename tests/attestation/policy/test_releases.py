@@ -7,7 +7,7 @@ import msgspec
 from comity.attestation.policy.releases import ReleaseTerms, get_release_terms
 from comity.protocol.bodies.governance import Release
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from world import INSTITUTE, NORTH, SOUTH, policy_body
+from memory_coalition import INSTITUTE, NORTH, SOUTH, build_policy_body
 
 
 def state(*classes: str) -> GovernanceState:
@@ -15,7 +15,7 @@ def state(*classes: str) -> GovernanceState:
 
 
 def test_every_policy_with_releases_has_to_release_every_class() -> None:
-    nothing = policy_body()
+    nothing = build_policy_body()
     health = msgspec.structs.replace(
         nothing,
         releases=(

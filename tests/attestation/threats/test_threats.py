@@ -24,24 +24,26 @@ from comity.protocol.bodies.outcome import OutcomeKind, build_full_extent, suppo
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from stories import permit_of, released
-from world import (
+from lineage_scenarios import materialize_released_asset, obtain_permit
+from memory_coalition import (
     BOARD,
     CONTEXT,
-    FOUR,
+    FOUR_MEMBERS,
     INSTITUTE,
     NEEDED,
     NORTH,
     SOUTH,
     START,
     YEAR,
-    Organization,
-    World,
-    key,
+    MemoryCoalition,
+    MemoryOrganization,
+    derive_test_key,
 )
 
 
-def votes_of(world: World, ask: SignedRecord, intent: SignedRecord, now: int = START) -> dict[str, Any]:
+def votes_of(
+    world: MemoryCoalition, ask: SignedRecord, intent: SignedRecord, now: int = START
+) -> dict[str, Any]:
     """Every member's vote on an ask, verified by the requester."""
     found: dict[str, Any] = {}
     holdings = world[intent.header.member].holdings
@@ -61,18 +63,18 @@ def needs(tracked: Any) -> set[str]:
     return {need.code for need in tracked.needs}
 
 
-def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
+def lineage_of(world: MemoryCoalition, actuation: SignedRecord) -> list[SignedRecord]:
     """What travels with an actuation: its certificate."""
     holdings = world[actuation.header.member].holdings
     return [record.record for record in collect_version_evidence(actuation.id, holdings)]
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
-def forged_permit_problem(world: World, tracked: Any, **changes: Any) -> str:
+def forged_permit_problem(world: MemoryCoalition, tracked: Any, **changes: Any) -> str:
     """The code of the problem with a permit that North has changed and signed again."""
     north = world[NORTH]
     body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, **changes)
@@ -90,16 +92,18 @@ def why_refused(tracked: Any) -> set[str]:
 
 
 @pytest.fixture
-def north(world: World) -> Organization:
+def north(world: MemoryCoalition) -> MemoryOrganization:
     return world[NORTH]
 
 
 @pytest.fixture
-def institute(world: World) -> Organization:
+def institute(world: MemoryCoalition) -> MemoryOrganization:
     return world[INSTITUTE]
 
 
-def test_requester_that_holds_all_votes_and_tries_every_subset(world: World, north: Organization) -> None:
+def test_requester_that_holds_all_votes_and_tries_every_subset(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     """No choice of votes gives a claim that some vote in it does not support by itself."""
     intent = north.intent("plain/a", "forbidden/b")
     tracked = world.decide(intent)
@@ -124,7 +128,7 @@ def test_requester_that_holds_all_votes_and_tries_every_subset(world: World, nor
 
 
 @pytest.mark.slow
-def test_mixed_asks(world: World, north: Organization) -> None:
+def test_mixed_asks(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """Votes of two asks of one intent never make one certificate."""
     intent = north.intent("plain/a")
     first = world.decide(intent)
@@ -135,7 +139,7 @@ def test_mixed_asks(world: World, north: Organization) -> None:
         intent=intent.id,
         t=START + 1,
         epochs=(ScopeEpoch(scope=north.holdings.epoch.coalition, epoch=north.holdings.epoch.id),),
-        relied=first.ask.body.relied,
+        relied=first.call_api.body.relied,
     )
     second = north.node.create_record("ask", body, START + 1, subject=(intent.id,))
     others = votes_of(world, second, intent, START + 1)
@@ -144,10 +148,10 @@ def test_mixed_asks(world: World, north: Organization) -> None:
     assert forged_permit_problem(world, first, votes=mixed) == "vote_spliced"
 
 
-def test_expired_votes(world: World, north: Organization) -> None:
+def test_expired_votes(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """A permit ends with the first of its votes, and a vote with the lease or the first credential."""
     north.credential("automation/short", kind="automation", held_by="node/n1", not_after=START + 90)
-    world.tell(north.credentials["automation/short"][1])
+    world.distribute_records(north.credentials["automation/short"][1])
     tracked = world.decide(north.intent("plain/a", who="automation/short"))
     assert tracked.permit.body.expires == START + 90
     assert forged_permit_problem(world, tracked, expires=START + 600) == "permit_wrong"
@@ -156,7 +160,7 @@ def test_expired_votes(world: World, north: Organization) -> None:
 
 
 @pytest.mark.slow
-def test_evidence_spliced_from_another_intent(world: World, north: Organization) -> None:
+def test_evidence_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
     other = north.intent("guarded", run="other")
     intent = north.intent("guarded", run="mine")
     assert "tier_low" in causes(world.decide(intent, now=START))
@@ -167,7 +171,7 @@ def test_evidence_spliced_from_another_intent(world: World, north: Organization)
     assert world.decide(honest, [north.evidence(honest)]).standing == "permitted"
 
 
-def test_vote_spliced_from_another_intent(world: World, north: Organization) -> None:
+def test_vote_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
     one = world.decide(north.intent("plain/a", run="one"))
     two = world.decide(north.intent("plain/a", run="two"))
     votes = [*list(one.votes.values())[:2], *two.votes.values()][:4]
@@ -176,7 +180,7 @@ def test_vote_spliced_from_another_intent(world: World, north: Organization) -> 
     assert {v.member for v in counted.votes} == {v.member for v in votes[:2]}
 
 
-def test_two_votes_for_one_intent_and_t(world: World) -> None:
+def test_two_votes_for_one_intent_and_t(world: MemoryCoalition) -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -190,7 +194,7 @@ def test_two_votes_for_one_intent_and_t(world: World) -> None:
     assert [e.code for e in answers if isinstance(e, SendDecline)] == ["asked_twice"]
 
 
-def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -> None:
+def test_voter_that_votes_twice_counts_once(world: MemoryCoalition, north: MemoryOrganization) -> None:
     tracked = world.decide(north.intent("plain/a"))
     vote = tracked.votes[SOUTH]
     twin = world[SOUTH].node.create_record(
@@ -204,35 +208,35 @@ def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -
     assert isinstance(tally_votes(both, tracked.ask, tracked.intent, north.holdings.epoch), UndecidedTally)
 
 
-def test_adverse_record_known_to_one_voter_only(world: World, north: Organization) -> None:
+def test_adverse_record_known_to_one_voter_only(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """Whoever holds a revocation votes with it and names it; the others decide on what they hold."""
     north.credential("automation/old", kind="automation", held_by="node/n1")
     credential = north.credentials["automation/old"][1]
-    world.tell(credential)
+    world.distribute_records(credential)
     revocation = north.revoke(credential.id)
-    world.tell(revocation, only=[BOARD])
+    world.distribute_records(revocation, only=[BOARD])
     tracked = world.decide(north.intent("plain/a", who="automation/old"))
     board = tracked.votes[BOARD].body
     assert board.adverse == (revocation.id,)
     assert board.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert tracked.status == "permitted"
     assert tracked.votes[BOARD].id not in tracked.permit.body.votes
-    world.tell(revocation, only=[SOUTH])
+    world.distribute_records(revocation, only=[SOUTH])
     undecided = world.decide(north.intent("plain/b", who="automation/old"))
     assert undecided.standing == "deferred"
-    world.tell(revocation)
+    world.distribute_records(revocation)
     assert world.decide(north.intent("plain/c", who="automation/old")).standing == "refused"
 
 
 @pytest.mark.slow
-def test_agent_that_is_suspended(world: World) -> None:
+def test_agent_that_is_suspended(world: MemoryCoalition) -> None:
     """From when a voter holds it, to before its end, and only by who may revoke."""
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
-    world.tell(board.suspend(credential.id, START + 100))
+    world.distribute_records(board.suspend(credential.id, START + 100))
     assert world.decide(north.intent("plain/a")).standing == "permitted"
     suspension = north.suspend(credential.id, START + 100)
-    world.tell(suspension)
+    world.distribute_records(suspension)
     suspended = world.decide(north.intent("plain/b"))
     assert "credential_revoked" in why_refused(suspended)
     assert all(vote.body.adverse == (suspension.id,) for vote in suspended.votes.values())
@@ -243,24 +247,24 @@ def test_agent_that_is_suspended(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_adverse_record_by_someone_not_entitled(world: World) -> None:
+def test_adverse_record_by_someone_not_entitled(world: MemoryCoalition) -> None:
     """One liar's invented failure, or a revocation by another organization, blocks nobody."""
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
     invented = board.revoke(credential.id)
-    patients = north.actuate(permit_of(world, north.intent("patients")))
+    patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
     failed = board.observe(patients.id, "failed")
-    world.tell(invented, failed)
+    world.distribute_records(invented, failed)
     tracked = world.decide(north.intent("plain/a", inputs=(patients.id,)))
     assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
     entitled = north.observe(patients.id, "failed")
-    world.tell(entitled)
+    world.distribute_records(entitled)
     refused = world.decide(north.intent("plain/b", inputs=(patients.id,)))
     assert "observation_failed" in why_refused(refused)
 
 
-def test_duplicate_key_counted_twice(world: World) -> None:
+def test_duplicate_key_counted_twice(world: MemoryCoalition) -> None:
     """A node key that two organizations certify counts for one of them."""
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]
     shared = south.owner.create_record(
@@ -268,17 +272,17 @@ def test_duplicate_key_counted_twice(world: World) -> None:
         msgspec.structs.replace(
             world.members[SOUTH].holdings.get(south.certificate.id).body,
             node=f"spiffe://{SOUTH}/node/n2",
-            key=key(f"{BOARD}/node/n1").public_key,
+            key=derive_test_key(f"{BOARD}/node/n1").public_key,
             salt=NO_SALT,
         ),
         START,
         name="n2",
     )
-    world.tell(shared)
+    world.distribute_records(shared)
     tracked = world.decide(north.intent("plain/a"), down=[INSTITUTE])
     vote = tracked.votes[BOARD]
     twin_author = SigningIdentity(
-        SOUTH, key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition
+        SOUTH, derive_test_key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition
     )
     twin = twin_author.create_record(
         "vote", msgspec.structs.replace(vote.body, salt=NO_SALT), START, subject=(tracked.intent.id,)
@@ -292,41 +296,47 @@ def test_duplicate_key_counted_twice(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_ownership_laundered_through_one_hop(world: World, institute: Organization) -> None:
+def test_ownership_laundered_through_one_hop(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     """What is pooled from a clinic's rows stays under the clinic's say, until the clinic releases it."""
-    north = released(world, NORTH)
-    world.tell(*lineage_of(world, north), only=[INSTITUTE])
-    hop = institute.actuate(permit_of(world, institute.intent("plain/hop", inputs=(north.id,))))
+    north = materialize_released_asset(world, NORTH)
+    world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
+    hop = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/hop", inputs=(north.id,)))
+    )
     assert set(hop.header.governance.owners) == {INSTITUTE, NORTH}
     second = institute.intent("plain/second", inputs=(hop.id,))
     tracked = world.decide(second, down=[NORTH])
     assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs if n.code == "consent"} == {NORTH}
-    world.tell(world[NORTH].transition(f"{INSTITUTE}/plain/third"))
-    third = institute.actuate(permit_of(world, institute.intent("plain/third", inputs=(hop.id,))))
+    world.distribute_records(world[NORTH].transition(f"{INSTITUTE}/plain/third"))
+    third = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/third", inputs=(hop.id,)))
+    )
     assert third.header.governance.owners == (INSTITUTE,)
     after = world.decide(institute.intent("plain/after", inputs=(third.id,)), down=[NORTH])
     assert after.standing == "permitted"
 
 
-def test_actuation_that_forgets_an_owner(world: World, institute: Organization) -> None:
+def test_actuation_that_forgets_an_owner(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     """A writer that states a milder governance state than its permit gave is refused at the next use."""
-    north = released(world, NORTH)
-    world.tell(*lineage_of(world, north), only=[INSTITUTE])
-    permit = permit_of(world, institute.intent("plain/hop", inputs=(north.id,)))
+    north = materialize_released_asset(world, NORTH)
+    world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
+    permit = obtain_permit(world, institute.intent("plain/hop", inputs=(north.id,)))
     held = institute.holdings.get(permit.id)
     assert held is not None
     state: GovernanceState = compute_output_state(held.body.claims[0])
-    forged = institute.actuate(permit, governance=msgspec.structs.replace(state, owners=(INSTITUTE,)))
+    forged = institute.record_materialization(
+        permit, governance=msgspec.structs.replace(state, owners=(INSTITUTE,))
+    )
     tracked = world.decide(institute.intent("plain/second", inputs=(forged.id,)))
     assert "governance_state_wrong" in why_refused(tracked)
 
 
-def test_live_owner_cannot_be_outvoted(world: World, institute: Organization) -> None:
-    north, south = released(world, NORTH), released(world, SOUTH)
-    world.tell(*lineage_of(world, north), *lineage_of(world, south), only=[INSTITUTE])
+def test_live_owner_cannot_be_outvoted(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+    north, south = materialize_released_asset(world, NORTH), materialize_released_asset(world, SOUTH)
+    world.distribute_records(*lineage_of(world, north), *lineage_of(world, south), only=[INSTITUTE])
     standing = world[SOUTH].owner_policy(released=("standing", START + YEAR))
-    world.tell(standing)
+    world.distribute_records(standing)
     intent = institute.intent("plain/x", inputs=(north.id, south.id))
     tracked = world.decide(intent, down=[NORTH])
     assert tracked.status == "deferred"
@@ -335,13 +345,13 @@ def test_live_owner_cannot_be_outvoted(world: World, institute: Organization) ->
     assert with_north.standing == "permitted"
 
 
-def test_approval_by_the_requester_itself(world: World, institute: Organization) -> None:
+def test_approval_by_the_requester_itself(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     institute.credential(
         "operator/both",
         classes=("data-steward", "data-protection-officer"),
         actions=("approve", "materialize"),
     )
-    world.tell(institute.credentials["operator/both"][1])
+    world.distribute_records(institute.credentials["operator/both"][1])
     intent = institute.intent("pooled", who="operator/both")
     ticket = institute.ticket("operator/both", ["pooled"])
     own = institute.approve("operator/both", intent)
@@ -353,14 +363,16 @@ def test_approval_by_the_requester_itself(world: World, institute: Organization)
     )
 
 
-def test_approval_of_something_else_than_was_shown(world: World, institute: Organization) -> None:
+def test_approval_of_something_else_than_was_shown(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     world[SOUTH].credential(
         "operator/dpo",
         classes=("data-protection-officer",),
         actions=("approve",),
         assets=(f"{INSTITUTE}/**",),
     )
-    world.tell(world[SOUTH].credentials["operator/dpo"][1])
+    world.distribute_records(world[SOUTH].credentials["operator/dpo"][1])
     wrong: tuple[dict[str, Any], ...] = ({"shown": sha256(b"another page")}, {"not_after": START - 1})
     for number, changes in enumerate(wrong):
         intent = institute.intent("pooled", run=f"run-{number}")
@@ -376,12 +388,16 @@ def test_approval_of_something_else_than_was_shown(world: World, institute: Orga
     assert world.decide(again).standing == "permitted"
 
 
-def test_agent_that_does_more_than_it_was_delegated(world: World, institute: Organization) -> None:
+def test_agent_that_does_more_than_it_was_delegated(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     institute.credential("operator/lead", delegations=2)
     institute.credential(
         "agent/fitter", kind="agent", under="operator/lead", assets=(f"{INSTITUTE}/plain/fit",), delegations=0
     )
-    world.tell(institute.credentials["operator/lead"][1], institute.credentials["agent/fitter"][1])
+    world.distribute_records(
+        institute.credentials["operator/lead"][1], institute.credentials["agent/fitter"][1]
+    )
     inside = institute.intent("plain/fit", who="agent/fitter")
     assert world.decide(inside, [institute.ticket("agent/fitter", ["plain/**"])]).standing == "permitted"
     outside = institute.intent("plain/other", who="agent/fitter", run="run-2")
@@ -392,10 +408,10 @@ def test_agent_that_does_more_than_it_was_delegated(world: World, institute: Org
     assert bound[0].parameters["wanted"] == f"{INSTITUTE}/plain/other"
 
 
-def test_agent_without_its_own_signature(world: World, institute: Organization) -> None:
+def test_agent_without_its_own_signature(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     """A credential alone moves nothing: who holds it signs a ticket for this run."""
     institute.credential("agent/a", kind="agent")
-    world.tell(institute.credentials["agent/a"][1])
+    world.distribute_records(institute.credentials["agent/a"][1])
     tracked = world.decide(institute.intent("plain/a", who="agent/a"))
     assert tracked.status == "deferred"
     assert needs(tracked) == {"launch_ticket"}
@@ -418,12 +434,12 @@ def test_agent_without_its_own_signature(world: World, institute: Organization) 
     ],
 )
 def test_delegation_that_widens(
-    world: World, institute: Organization, changes: dict[str, Any], bound: str
+    world: MemoryCoalition, institute: MemoryOrganization, changes: dict[str, Any], bound: str
 ) -> None:
     institute.credential("operator/lead", delegations=1, purposes=("care",))
     good: dict[str, Any] = {"delegations": 0, "purposes": ("care",)}
     institute.credential("agent/a", kind="agent", under="operator/lead", **{**good, **changes})
-    world.tell(institute.credentials["operator/lead"][1], institute.credentials["agent/a"][1])
+    world.distribute_records(institute.credentials["operator/lead"][1], institute.credentials["agent/a"][1])
     tracked = world.decide(
         institute.intent("plain/a", who="agent/a"), [institute.ticket("agent/a", ["plain/**"])]
     )
@@ -433,17 +449,17 @@ def test_delegation_that_widens(
 
 
 @pytest.mark.slow
-def test_preview_never_reaches_production(world: World, north: Organization) -> None:
+def test_preview_never_reaches_production(world: MemoryCoalition, north: MemoryOrganization) -> None:
     north.credential(
         "automation/preview",
         kind="automation",
         held_by="node/n1",
         realms=("preview/feature", "preview/other"),
     )
-    world.tell(north.credentials["automation/preview"][1])
+    world.distribute_records(north.credentials["automation/preview"][1])
     preview = north.intent("plain/a", who="automation/preview", realm="preview/feature")
-    made = north.actuate(
-        permit_of(world, preview),
+    made = north.record_materialization(
+        obtain_permit(world, preview),
     )
     assert made.header.governance is not None
     production = world.decide(north.intent("plain/b", inputs=(made.id,)))
@@ -457,42 +473,42 @@ def test_preview_never_reaches_production(world: World, north: Organization) -> 
 
 
 @pytest.mark.slow
-def test_trust_that_steps_down_silently(world: World, north: Organization) -> None:
+def test_trust_that_steps_down_silently(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """What was made under tier 1 flows into tier 0 only with every owner's transition."""
     first = north.intent("plain/a")
-    made = north.actuate(permit_of(world, first, north.evidence(first)))
+    made = north.record_materialization(obtain_permit(world, first, north.evidence(first)))
     assert made.header.governance.tier == 1
     tracked = world.decide(north.intent("plain/b", inputs=(made.id,)))
     assert tracked.status == "deferred"
     assert "trust_slope" in causes(tracked)
-    world.tell(north.transition(f"{NORTH}/plain/c", "trust", tier_to=0))
+    world.distribute_records(north.transition(f"{NORTH}/plain/c", "trust", tier_to=0))
     stepped = world.decide(north.intent("plain/c", inputs=(made.id,)))
     assert stepped.standing == "permitted"
     attested = north.intent("plain/d", inputs=(made.id,))
     assert world.decide(attested, [north.evidence(attested)]).standing == "permitted"
 
 
-def test_writer_of_another_namespace(world: World) -> None:
+def test_writer_of_another_namespace(world: MemoryCoalition) -> None:
     tracked = world.decide(world[NORTH].intent(f"{SOUTH}/plain/a"))
     assert "not_the_writer" in why_refused(tracked)
 
 
-def test_ask_with_a_time_of_its_own_choosing(world: World) -> None:
+def test_ask_with_a_time_of_its_own_choosing(world: MemoryCoalition) -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
     asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     for now, code in ((START + 31, "clock"), (START - 6, "clock")):
-        fresh = World()[SOUTH].voter
+        fresh = MemoryCoalition()[SOUTH].voter
         assert [e.code for e in fresh.handle(now, asked) if isinstance(e, SendDecline)] == [code]
     south.reset(started=START - 5)
     south.holdings.admit(world.common)
     assert [e.code for e in south.voter.handle(START, asked) if isinstance(e, SendDecline)] == ["starting"]
 
 
-def test_column_named_beyond_the_extent(world: World, north: Organization) -> None:
+def test_column_named_beyond_the_extent(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """An actuation that carries a column which the permit left out is no lineage."""
-    patients = north.actuate(permit_of(world, north.intent("patients")))
+    patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
     columns = ("time", "age")
     tracked = world.decide(
         north.intent("released", inputs=(patients.id,), columns=columns, purpose="survival_study")
@@ -500,18 +516,18 @@ def test_column_named_beyond_the_extent(world: World, north: Organization) -> No
     assert [c.obligations[0].code for c in tracked.permit.body.claims] == ["min_group_rows"]
     held = north.holdings.get(tracked.permit.id)
     assert held is not None
-    honest = north.actuate(tracked.permit.record)
+    honest = north.record_materialization(tracked.permit.record)
     body = north.holdings.get(honest.id).body
     assert body.content.columns == ("time",)
-    leaking = north.actuate(
+    leaking = north.record_materialization(
         tracked.permit.record, content=msgspec.structs.replace(body.content, columns=("time", "age"))
     )
     refused = world.decide(north.intent("plain/x", inputs=(leaking.id,)))
     assert "column_not_permitted" in causes(refused)
 
 
-def test_restriction_is_what_the_policy_says(world: World, north: Organization) -> None:
-    patients = north.actuate(permit_of(world, north.intent("patients")))
+def test_restriction_is_what_the_policy_says(world: MemoryCoalition, north: MemoryOrganization) -> None:
+    patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
     columns = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
     tracked = world.decide(
         north.intent("released", inputs=(patients.id,), columns=columns, purpose="survival_study")
@@ -525,11 +541,11 @@ def test_restriction_is_what_the_policy_says(world: World, north: Organization) 
     }
 
 
-def test_items_of_a_class_with_different_facts(world: World, institute: Organization) -> None:
+def test_items_of_a_class_with_different_facts(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     """A class that mixes items of different governance is refused, whoever drew it up."""
-    north = released(world, NORTH)
-    world.tell(*lineage_of(world, north), only=[INSTITUTE])
-    plain = institute.actuate(permit_of(world, institute.intent("plain/own")))
+    north = materialize_released_asset(world, NORTH)
+    world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
+    plain = institute.record_materialization(obtain_permit(world, institute.intent("plain/own")))
     group = PartitionGroup(
         asset=f"{INSTITUTE}/plain/mixed",
         items=(
@@ -541,7 +557,7 @@ def test_items_of_a_class_with_different_facts(world: World, institute: Organiza
     assert "class_mixed" in why_refused(tracked)
 
 
-def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
+def test_refusal_needs_a_quorum_of_refusals(world: MemoryCoalition) -> None:
     tracked = world.decide(world[NORTH].intent("forbidden/a"))
     assert tracked.status == "refused"
     votes = list(tracked.votes.values())
@@ -550,8 +566,8 @@ def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
     assert isinstance(tally_votes(votes[:2], tracked.ask, tracked.intent, epoch), UndecidedTally)
 
 
-def test_one_liar_can_neither_block_nor_admit(world: World) -> None:
-    for name in FOUR:
+def test_one_liar_can_neither_block_nor_admit(world: MemoryCoalition) -> None:
+    for name in FOUR_MEMBERS:
         right = world.decide(
             world[NORTH].intent("plain/a", run=f"r-{name}"), down=[name] if name != NORTH else []
         )

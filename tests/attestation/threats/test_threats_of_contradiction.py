@@ -27,22 +27,37 @@ from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from next_epochs import successor
-from stories import permit_of, released, roots_of, share
-from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
+from lineage_scenarios import (
+    build_genesis_roots,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from memory_coalition import (
+    BOARD,
+    ENGINES,
+    FOUR_MEMBERS,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+)
+from next_epochs import build_next_epoch
 
 
 def codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
-def proof(world: World, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
+def proof(world: MemoryCoalition, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
     body = build_misbehavior_proof(one, other)
     assert body is not None
     return world[by].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
 
 
-def vote_of(world: World, liar: str, run: str = "lied about") -> tuple[Any, Any]:
+def vote_of(world: MemoryCoalition, liar: str, run: str = "lied about") -> tuple[Any, Any]:
     """Two votes of one member on one ask of the institute."""
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/lie", run=run))
@@ -53,17 +68,20 @@ def vote_of(world: World, liar: str, run: str = "lied about") -> tuple[Any, Any]
     return vote, institute.holdings.get(other.id)
 
 
-def made_twice(world: World) -> tuple[Any, Any]:
+def made_twice(world: MemoryCoalition) -> tuple[Any, Any]:
     """Two promoted actuations of one slot of the institute's, each under a sound permit."""
     institute = world[INSTITUTE]
-    made = [institute.actuate(permit_of(world, institute.intent("plain/own", run=run))) for run in ("1", "2")]
+    made = [
+        institute.record_materialization(obtain_permit(world, institute.intent("plain/own", run=run)))
+        for run in ("1", "2")
+    ]
     one, two = (institute.holdings.get(record.id) for record in made)
     return one, two
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
 def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int = START) -> Any:
@@ -75,76 +93,76 @@ def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int =
 
 
 @pytest.mark.slow
-def test_proof_of_two_actuations_reaches_who_holds_one_only(world: World) -> None:
+def test_proof_of_two_actuations_reaches_who_holds_one_only(world: MemoryCoalition) -> None:
     """A consumer that was shown one of both refuses it as soon as anybody tells of the other."""
     institute = world[INSTITUTE]
     one, two = made_twice(world)
     shown = proof(world, one, two)
     for name in (NORTH, SOUTH, BOARD):
         assert world[name].holdings.get(two.id) is None or world[name].holdings.get(one.id) is None
-    world.tell(shown, only=[NORTH])
+    world.distribute_records(shown, only=[NORTH])
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
     vote = tracked.votes[NORTH].body
     assert vote.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert shown.id in vote.adverse
     assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
-    world.tell(shown)
+    world.distribute_records(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
     assert refused.standing == "refused"
     assert ("input_struck", "slot_twice") in {(c.code, c.parameters.get("reason")) for c in refused.causes}
 
 
 @pytest.mark.slow
-def test_several_proofs_of_one_thing_are_named_once(world: World) -> None:
+def test_several_proofs_of_one_thing_are_named_once(world: MemoryCoalition) -> None:
     one, two = made_twice(world)
     shown = [proof(world, one, two, by) for by in (NORTH, SOUTH, BOARD)]
-    world.tell(*shown)
+    world.distribute_records(*shown)
     tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(one.id,)))
     assert tracked.votes[BOARD].body.adverse == (min(record.id for record in shown),)
 
 
-def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: World) -> None:
+def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: MemoryCoalition) -> None:
     """The bundle carries who vouches for what the proof shows, and not what it shows a second time."""
     institute = world[INSTITUTE]
     one, two = made_twice(world)
     shown = proof(world, one, two)
-    world.tell(shown)
+    world.distribute_records(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
     bundle = export_bundle((refused.refusal.id,), institute.holdings)
     assert shown.id in {record.id for record in bundle.records}
-    report = verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
+    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES)
     assert report.level == "re-judged"
     alone = export_bundle((shown.id,), institute.holdings)
     assert {record.header.kind for record in alone.records} == {"misbehaviour", "node_certificate"}
-    (described,) = verify_bundle(alone.to_bytes(), roots_of(world), ENGINES).targets
+    (described,) = verify_bundle(alone.to_bytes(), build_genesis_roots(world), ENGINES).targets
     assert (described["rule"], described["accused"]) == ("two_actuations", INSTITUTE)
 
 
-def test_two_asks_for_one_round(world: World) -> None:
+def test_two_asks_for_one_round(world: MemoryCoalition) -> None:
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
     institute, south = world[INSTITUTE], world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
-    body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
+    body = msgspec.structs.replace(first.call_api.body, salt=NO_SALT, relied=first.call_api.body.relied[:-1])
     record = institute.node.create_record("ask", body, START, subject=(first.intent.id,))
     institute.holdings.admit([record])
-    proofs = [proof(world, first.ask, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
+    proofs = [proof(world, first.call_api, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
     shown = min(proofs, key=lambda record: record.id)
     south.reset()
     south.holdings.admit([*world.common, *proofs])
-    for ask in (first.ask.record, record):
+    for ask in (first.call_api.record, record):
         south.voter = type(south.voter)(south.node, south.holdings, START - 3600)
         vote = vote_on(south, ask, first, south)
         (judgement,) = vote.body.judgements
         assert judgement.outcome.mode is OutcomeKind.REFUSE
         assert "asked_twice" in {c.code for c in judgement.outcome.causes}
         assert vote.body.adverse == (shown.id,)
-    later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
+    later = msgspec.structs.replace(first.call_api.body, salt=NO_SALT, t=START + 1)
     honest = institute.node.create_record("ask", later, START + 1, subject=(first.intent.id,))
     vote = vote_on(south, honest, first, south, START + 1)
     assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
 
 
-def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
+def test_asking_for_anothers_intent_takes_no_round_away(world: MemoryCoalition) -> None:
     """A member that asks for everybody's intents at every t ahead would else have all of them deferred."""
     north, south = world[NORTH], world[SOUTH]
     intent = north.intent("plain/a")
@@ -164,28 +182,28 @@ def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
     assert world.decide(intent).standing == "permitted"
 
 
-def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: World) -> None:
+def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: MemoryCoalition) -> None:
     """The others decide without it, and with one of them down nobody does."""
     north = world[NORTH]
-    world.tell(proof(world, *vote_of(world, SOUTH)))
+    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     tracked = world.decide(north.intent("plain/a"))
     assert tracked.status == "permitted"
     voters = {tracked_vote.member for tracked_vote in tracked.votes.values()} & {SOUTH}
     assert voters == {SOUTH}, "it votes, and is not counted"
     carried = {north.holdings.get(i).member for i in tracked.permit.body.votes}
-    assert carried == set(FOUR) - {SOUTH}
+    assert carried == set(FOUR_MEMBERS) - {SOUTH}
     waiting = world.decide(north.intent("plain/b"), down=[BOARD])
     assert waiting.status == "deferred"
     assert codes(waiting) == {"voted_twice"}
     assert [(need.code, need.parameters) for need in waiting.needs] == [("epoch", {"member": SOUTH})]
 
 
-def test_proof_never_changes_what_a_certificate_carries(world: World) -> None:
+def test_proof_never_changes_what_a_certificate_carries(world: MemoryCoalition) -> None:
     """Readers with and without the proof agree on what is valid; who holds it starts nothing under such a permit."""
     north = world[NORTH]
     before = world.decide(north.intent("plain/a"), down=[BOARD])
     assert before.standing == "permitted"
-    world.tell(proof(world, *vote_of(world, SOUTH)))
+    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     held = {i: north.holdings.get(i) for i in before.permit.body.votes}
     epoch = north.holdings.epoch
     assert find_permit_problem(before.permit, before.intent, held, epoch) is None
@@ -193,34 +211,34 @@ def test_proof_never_changes_what_a_certificate_carries(world: World) -> None:
     votes: list[Any] = list(held.values())
     assert find_decisive_double_voters(votes, epoch, doubted) == (SOUTH,)
     assert find_decisive_double_voters(votes, epoch, frozenset()) == ()
-    made = north.actuate(before.permit.record)
-    share(world, NORTH, INSTITUTE)
-    world.tell(north.owner_policy(any_=("standing", START + YEAR)))
+    made = north.record_materialization(before.permit.record)
+    copy_execution_records(world, NORTH, INSTITUTE)
+    world.distribute_records(north.owner_policy(any_=("standing", START + YEAR)))
     after = world.decide(world[INSTITUTE].intent("plain/x", inputs=(made.id,)))
     assert after.standing == "permitted"
     assert all(vote.body.adverse == () for vote in after.votes.values())
 
 
 @pytest.mark.slow
-def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: World) -> None:
+def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: MemoryCoalition) -> None:
     """Its vote makes up no quorum, and its say over what it owns is its own."""
     institute = world[INSTITUTE]
-    source = released(world, SOUTH)
-    share(world, SOUTH, INSTITUTE)
-    world.tell(proof(world, *vote_of(world, SOUTH)))
+    source = materialize_released_asset(world, SOUTH)
+    copy_execution_records(world, SOUTH, INSTITUTE)
+    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
     assert tracked.status == "permitted"
-    assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR)
+    assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR_MEMBERS)
     silent = world.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
     assert silent.standing == "deferred"
     assert "owner_silent" in codes(silent)
 
 
 @pytest.mark.parametrize("liars", [(), (SOUTH,), (SOUTH, BOARD)])
-def test_tally_without_those_who_voted_twice(world: World, liars: tuple[str, ...]) -> None:
+def test_tally_without_those_who_voted_twice(world: MemoryCoalition, liars: tuple[str, ...]) -> None:
     tracked = world.decide(world[NORTH].intent("plain/a"))
     holdings = world[NORTH].holdings
-    votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR]
+    votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR_MEMBERS]
     epoch = holdings.epoch
     found = tally_votes(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
     if len(liars) < 2:
@@ -231,7 +249,7 @@ def test_tally_without_those_who_voted_twice(world: World, liars: tuple[str, ...
         assert {cause.parameters["member"] for cause in found.causes} == set(liars)
 
 
-def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: World) -> None:
+def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: MemoryCoalition) -> None:
     """Three are enough, and one permits less; the silent fourth could lift that only if it counted."""
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -250,7 +268,7 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: World) -> None:
         assert more is not bool(doubted)
 
 
-def test_what_comes_as_a_vote_and_is_none_is_not_held(world: World) -> None:
+def test_what_comes_as_a_vote_and_is_none_is_not_held(world: MemoryCoalition) -> None:
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
@@ -260,14 +278,14 @@ def test_what_comes_as_a_vote_and_is_none_is_not_held(world: World) -> None:
     assert north.holdings.peek(revocation.id) is None
 
 
-def test_an_epoch_that_all_sign_counts_its_votes_again(world: World) -> None:
+def test_an_epoch_that_all_sign_counts_its_votes_again(world: MemoryCoalition) -> None:
     """Who belongs is the members' to say: under the epoch after it the proof is history."""
-    world.tell(proof(world, *vote_of(world, SOUTH)))
+    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     north = world[NORTH]
     first = north.holdings.epoch
     assert north.holdings.find_double_voters(first.id) == {SOUTH}
     for member in world.members.values():
-        member.holdings.adopt_epoch(successor(world, START - 60))
+        member.holdings.adopt_epoch(build_next_epoch(world, START - 60))
     second = north.holdings.epoch
     assert second.number == first.number + 1
     assert north.holdings.find_double_voters(second.id) == frozenset()
@@ -275,7 +293,9 @@ def test_an_epoch_that_all_sign_counts_its_votes_again(world: World) -> None:
 
 
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
-def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(world: World, others) -> None:
+def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(
+    world: MemoryCoalition, others
+) -> None:
     institute = world[INSTITUTE]
     intent, requester = institute.intent("plain/x"), institute.requester
     (sent,) = (

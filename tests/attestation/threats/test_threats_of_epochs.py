@@ -22,26 +22,41 @@ from comity.protocol.limits import LEASE_S, SIGNING_S_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from next_epochs import successor
-from stories import permit_of, released, roots_of, share
-from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, Organization, World, key
+from lineage_scenarios import (
+    build_genesis_roots,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from memory_coalition import (
+    BOARD,
+    ENGINE,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    MemoryCoalition,
+    MemoryOrganization,
+    derive_test_key,
+)
+from next_epochs import build_next_epoch
 
 AHEAD = START + 3_600
 
 
-def adopted(world: World, record: SignedRecord, now: int) -> None:
+def adopted(world: MemoryCoalition, record: SignedRecord, now: int) -> None:
     for member in world.members.values():
         member.holdings.adopt_epoch(record, now)
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
-def test_epoch_that_begins_later_is_waited_for(world: World) -> None:
+def test_epoch_that_begins_later_is_waited_for(world: MemoryCoalition) -> None:
     """A drafter's fast clock stops nobody: until then everything goes on under the epoch before."""
-    coming = successor(world, AHEAD)
+    coming = build_next_epoch(world, AHEAD)
     adopted(world, coming, START)
     holdings = world[NORTH].holdings
     assert holdings.epoch.id == world.genesis.id
@@ -55,21 +70,21 @@ def test_epoch_that_begins_later_is_waited_for(world: World) -> None:
     assert world[SOUTH].holdings.epoch.id == world.genesis.id
 
 
-def test_epoch_of_the_next_seconds_is_adopted_at_once(world: World) -> None:
-    coming = successor(world, START + VOTE_REQUEST_AHEAD_S)
+def test_epoch_of_the_next_seconds_is_adopted_at_once(world: MemoryCoalition) -> None:
+    coming = build_next_epoch(world, START + VOTE_REQUEST_AHEAD_S)
     adopted(world, coming, START)
     assert world[NORTH].holdings.epoch.id == coming.id
 
 
-def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
+def test_epochs_behind_one_that_is_waited_for_wait_too(world: MemoryCoalition) -> None:
     holdings = world[NORTH].holdings
-    chain = [successor(world, AHEAD)]
+    chain = [build_next_epoch(world, AHEAD)]
     while len(chain) < FUTURE_EPOCHS_MAX:
-        chain.append(successor(world, AHEAD + len(chain) // 2, after=chain[-1]))
+        chain.append(build_next_epoch(world, AHEAD + len(chain) // 2, after=chain[-1]))
     for record in chain:
         assert holdings.adopt_epoch(record, START).id == record.id
         assert holdings.adopt_epoch(record, START).id == record.id
-    beyond = successor(world, AHEAD + 99, after=chain[-1])
+    beyond = build_next_epoch(world, AHEAD + 99, after=chain[-1])
     with pytest.raises(VerificationError) as caught:
         holdings.adopt_epoch(beyond, START)
     assert caught.value.reason == "epoch_early"
@@ -79,10 +94,10 @@ def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
     assert holdings.adopt_epoch(beyond, START).id == beyond.id
 
 
-def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: World) -> None:
+def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: MemoryCoalition) -> None:
     holdings = world[NORTH].holdings
-    first = successor(world, AHEAD)
-    second = successor(world, AHEAD, after=first)
+    first = build_next_epoch(world, AHEAD)
+    second = build_next_epoch(world, AHEAD, after=first)
     holdings.adopt_epoch(first, START)
     holdings.adopt_epoch(second, AHEAD)
     assert holdings.epoch.number == 0
@@ -90,28 +105,28 @@ def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: World
     assert holdings.epoch.id == second.id
 
 
-def test_what_newcomers_say_before_they_are_members_is_not_lost(world: World) -> None:
+def test_what_newcomers_say_before_they_are_members_is_not_lost(world: MemoryCoalition) -> None:
     genesis = world[NORTH].holdings.epoch.body
-    newcomer = Member("lab.example", (key("lab.example").public_key,), ("lab.example",))
+    newcomer = Member("lab.example", (derive_test_key("lab.example").public_key,), ("lab.example",))
     members = tuple(sorted((*genesis.members, newcomer), key=lambda member: member.id))
-    coming = successor(world, AHEAD, members=members)
+    coming = build_next_epoch(world, AHEAD, members=members)
     adopted(world, coming, START)
-    lab = Organization("lab.example", world.genesis.id, world.genesis)
+    lab = MemoryOrganization("lab.example", world.genesis.id, world.genesis)
     admission = world[NORTH].holdings.admit([lab.certificate])
     assert [record.id for record in admission.admitted] == [lab.certificate.id]
     assert "lab.example" not in world[NORTH].holdings.epoch.members
 
 
-def asked(world: World, now: int) -> SendVoteRequest:
+def asked(world: MemoryCoalition, now: int) -> SendVoteRequest:
     north = world[NORTH]
     effects = north.requester.handle(now, IntentFiled(north.intent("plain/a", at=now)))
     (sent,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
     return sent
 
 
-def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
+def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: MemoryCoalition) -> None:
     """A vote for it would count for nothing."""
-    coming = successor(world, START + VOTE_REQUEST_AHEAD_S)
+    coming = build_next_epoch(world, START + VOTE_REQUEST_AHEAD_S)
     sent = asked(world, START)
     adopted(world, coming, START)
     south = world[SOUTH]
@@ -128,46 +143,50 @@ def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     assert (declined.code, declined.detail) == ("epoch_other", "epoch 1 starts after the request time")
 
 
-def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
+def _under(ask: SignedRecord, world: MemoryCoalition, epoch: bytes) -> Any:
     named = (ScopeEpoch(scope=world.genesis.id, epoch=epoch),)
     return msgspec.structs.replace(decode_body(ask), epochs=named, salt=NO_SALT)
 
 
 @pytest.mark.parametrize("ahead", [0, 1, VOTE_REQUEST_AHEAD_S - 1])
-def test_requester_asks_for_no_time_before_the_epoch(world: World, ahead: int) -> None:
-    adopted(world, successor(world, START + ahead), START)
+def test_requester_asks_for_no_time_before_the_epoch(world: MemoryCoalition, ahead: int) -> None:
+    adopted(world, build_next_epoch(world, START + ahead), START)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     assert tracked.status == "permitted"
     assert tracked.ask.body.t == START + ahead
 
 
-def followed(world: World, t: int) -> tuple[SignedRecord, SignedRecord]:
+def followed(world: MemoryCoalition, t: int) -> tuple[SignedRecord, SignedRecord]:
     """What the Institute made under the genesis at t, and an epoch that began at START."""
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/own", run="made", at=t, expires=t + LEASE_S), now=t)
     assert tracked.status == "permitted"
-    return institute.actuate(tracked.permit.record), successor(world, START)
+    return institute.record_materialization(tracked.permit.record), build_next_epoch(world, START)
 
 
 @pytest.mark.parametrize("late", [LEASE_S, LEASE_S + 1])
 def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     """Its bundle goes on verifying, and says so. Votes of the first edition refuse what was made under it."""
-    world = World(edition=Edition.FIRST)
+    world = MemoryCoalition(edition=Edition.FIRST)
     north, institute = world[NORTH], world[INSTITUTE]
     made, after = followed(world, START + late)
     engines = {ENGINE: Edition.FIRST}
-    before = verify_bundle(export_bundle((made.id,), institute.holdings).to_bytes(), roots_of(world), engines)
+    before = verify_bundle(
+        export_bundle((made.id,), institute.holdings).to_bytes(), build_genesis_roots(world), engines
+    )
     assert (before.level, before.notes) == ("re-judged", ())
     adopted(world, after, START)
 
-    report = verify_bundle(export_bundle((made.id,), institute.holdings).to_bytes(), roots_of(world), engines)
+    report = verify_bundle(
+        export_bundle((made.id,), institute.holdings).to_bytes(), build_genesis_roots(world), engines
+    )
     assert (report.level, report.epoch_number) == ("re-judged", 1)
     drafted, last = format_utc_timestamp(START), format_utc_timestamp(START + late)
     noted = f"permits issued under epoch 0 after epoch 1 was drafted ({drafted}): 1, most recently on {last}"
     assert report.notes == ((noted,) if late > LEASE_S else ())
 
     now = START + late + 20
-    share(world, INSTITUTE, NORTH)
+    copy_execution_records(world, INSTITUTE, NORTH)
     tracked = world.decide(north.intent("plain/x", inputs=(made.id,), at=now), now=now)
     if late == LEASE_S:
         assert tracked.status == "permitted"
@@ -176,13 +195,13 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     assert {cause.code for cause in tracked.causes} == {"permit_superseded"}
 
     again = made_again(world, made, now)
-    share(world, INSTITUTE, NORTH)
+    copy_execution_records(world, INSTITUTE, NORTH)
     intent = north.intent("plain/x", inputs=(again.id,), run="again", at=now)
     assert world.decide(intent, now=now).standing == "permitted"
 
 
 def made_again(
-    world: World, made: SignedRecord, now: int, *inputs: SignedRecord, standing: str = "permitted"
+    world: MemoryCoalition, made: SignedRecord, now: int, *inputs: SignedRecord, standing: str = "permitted"
 ) -> SignedRecord:
     """The next generation of a version, under the newest epoch; the version itself if it is refused."""
     group = PartitionGroup(
@@ -194,25 +213,27 @@ def made_again(
     run = f"again from {[record.id.hex()[:8] for record in inputs]}"
     tracked = world.decide(world[INSTITUTE].intent(groups=(group,), run=run, at=now), now=now)
     assert tracked.status == standing
-    return world[INSTITUTE].actuate(tracked.permit.record) if standing == "permitted" else made
+    return world[INSTITUTE].record_materialization(tracked.permit.record) if standing == "permitted" else made
 
 
 @pytest.mark.parametrize(("late", "standing"), [(SIGNING_S_MAX, "permitted"), (SIGNING_S_MAX + 1, "refused")])
-def test_members_that_sign_an_epoch_for_weeks_lose_no_work(world: World, late: int, standing: str) -> None:
+def test_members_that_sign_an_epoch_for_weeks_lose_no_work(
+    world: MemoryCoalition, late: int, standing: str
+) -> None:
     made, after = followed(world, START + late)
     adopted(world, after, START)
     now = START + late + 20
-    share(world, INSTITUTE, NORTH)
+    copy_execution_records(world, INSTITUTE, NORTH)
     intent = world[NORTH].intent("plain/x", inputs=(made.id,), at=now, expires=now + LEASE_S)
     assert world.decide(intent, now=now).standing == standing
 
 
 def test_what_was_made_from_superseded_data_is_made_again_after_it() -> None:
-    world = World(edition=Edition.FIRST)
+    world = MemoryCoalition(edition=Edition.FIRST)
     institute, t = world[INSTITUTE], START + LEASE_S + 1
     first, after = followed(world, t)
     intent = institute.intent("plain/below", inputs=(first.id,), run="below", at=t)
-    below = institute.actuate(world.decide(intent, now=t).permit.record)
+    below = institute.record_materialization(world.decide(intent, now=t).permit.record)
     adopted(world, after, START)
     now = t + 20
     assert made_again(world, below, now, first, standing="refused") is below
@@ -223,22 +244,22 @@ def test_what_was_made_from_superseded_data_is_made_again_after_it() -> None:
 
 def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
     """A later reader gives the same votes, to the byte, that refused it."""
-    world = World(edition=Edition.FIRST)
+    world = MemoryCoalition(edition=Edition.FIRST)
     institute = world[INSTITUTE]
     made, after = followed(world, START + LEASE_S + 1)
     adopted(world, after, START)
     now = START + LEASE_S + 20
     tracked = world.decide(institute.intent("plain/x", inputs=(made.id,), at=now), now=now)
     bundle = export_bundle((tracked.refusal.record.id,), institute.holdings)
-    report = verify_bundle(bundle.to_bytes(), roots_of(world), {ENGINE: Edition.FIRST})
+    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(world), {ENGINE: Edition.FIRST})
     assert (report.level, report.notes) == ("re-judged", ())
 
 
-def test_who_judges_again_later_knows_no_more_than_the_voter(world: World) -> None:
+def test_who_judges_again_later_knows_no_more_than_the_voter(world: MemoryCoalition) -> None:
     """Lineage of an epoch that came after the one judged under is unknown to both."""
     holdings = world[INSTITUTE].holdings
-    adopted(world, successor(world, START), START)
-    made = world[INSTITUTE].actuate(permit_of(world, world[INSTITUTE].intent("plain/own")))
+    adopted(world, build_next_epoch(world, START), START)
+    made = world[INSTITUTE].record_materialization(obtain_permit(world, world[INSTITUTE].intent("plain/own")))
     relied = {r.id: r for i in tuple(holdings._execution) if (r := holdings.get(i)) is not None}
     for number, (epoch, code) in enumerate(
         zip(holdings.epochs.values(), ("epoch_unknown", None), strict=True)
@@ -250,12 +271,12 @@ def test_who_judges_again_later_knows_no_more_than_the_voter(world: World) -> No
         assert getattr(getattr(found, "cause", None), "code", None) == code
 
 
-def test_owner_that_has_left_is_named_as_such(world: World) -> None:
+def test_owner_that_has_left_is_named_as_such(world: MemoryCoalition) -> None:
     """Its block stays its right, and whoever is blocked learns that no waiting lifts it."""
     institute = world[INSTITUTE]
-    source = released(world, SOUTH)
-    share(world, SOUTH, INSTITUTE)
-    adopted(world, successor(world, START, without=(SOUTH,)), START)
+    source = materialize_released_asset(world, SOUTH)
+    copy_execution_records(world, SOUTH, INSTITUTE)
+    adopted(world, build_next_epoch(world, START, without=(SOUTH,)), START)
     now = START + 20
     intent = institute.intent("plain/x", inputs=(source.id,), at=now)
     tracked = world.decide(intent, now=now)
@@ -265,13 +286,15 @@ def test_owner_that_has_left_is_named_as_such(world: World) -> None:
     assert [(n.code, n.parameters) for n in tracked.needs] == [("membership", {"member": SOUTH})]
 
 
-def test_owner_that_released_its_say_before_it_left_blocks_nobody(world: World) -> None:
+def test_owner_that_released_its_say_before_it_left_blocks_nobody(world: MemoryCoalition) -> None:
     institute, south = world[INSTITUTE], world[SOUTH]
-    source = released(world, SOUTH)
-    share(world, SOUTH, INSTITUTE)
-    world.tell(south.transition(f"{INSTITUTE}/plain/**"))
-    own = institute.actuate(permit_of(world, institute.intent("plain/own", inputs=(source.id,), run="own")))
-    adopted(world, successor(world, START, without=(SOUTH,)), START)
+    source = materialize_released_asset(world, SOUTH)
+    copy_execution_records(world, SOUTH, INSTITUTE)
+    world.distribute_records(south.transition(f"{INSTITUTE}/plain/**"))
+    own = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/own", inputs=(source.id,), run="own"))
+    )
+    adopted(world, build_next_epoch(world, START, without=(SOUTH,)), START)
     now = START + 20
     tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), at=now), now=now)
     assert tracked.status == "permitted"

@@ -14,18 +14,18 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX, TicketRunIndex
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from stories import roots_of
-from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, World
+from lineage_scenarios import build_genesis_roots
+from memory_coalition import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, MemoryCoalition
 
 pytestmark = pytest.mark.slow_file
 
 WHO = "operator/a"
 
 
-def with_operator() -> tuple[World, Any, SignedRecord]:
-    world = World()
+def with_operator() -> tuple[MemoryCoalition, Any, SignedRecord]:
+    world = MemoryCoalition()
     north = world[NORTH]
-    world.tell(north.credential(WHO))
+    world.distribute_records(north.credential(WHO))
     return world, north, one_use(north)
 
 
@@ -56,7 +56,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
     # Each vote names what it rests on, so a stranger judges it again to the byte.
     assert all(vote.body.adverse == (first.id,) for vote in second.votes.values())
     bundle = export_bundle((second.refusal.id,), world[NORTH].holdings)
-    report = verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
+    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES)
     assert (report.level, report.votes_rejudged) == ("re-judged", len(second.votes))
     assert first.id in {record.id for record in bundle.records}
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from altered import bodied
+from altered_records import with_body_changes
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import BundleReport, build_vote_context, verify_bundle
@@ -21,27 +21,43 @@ from comity.protocol.limits import BODY_BYTES_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode, encode
 from comity.protocol.serialization.envelope import SignedRecord
-from stories import COLUMNS, permit_of, released, roots_of, share
-from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
+from lineage_scenarios import (
+    COLUMNS,
+    build_genesis_roots,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from memory_coalition import (
+    BOARD,
+    ENGINES,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    build_policy_body,
+)
 
 
 def verified(
-    world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
+    world: MemoryCoalition, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
 ) -> BundleReport:
     bundle = export_bundle(targets, world[INSTITUTE].holdings)
-    return verify_bundle(bundle.to_bytes(), roots_of(world), engines)
+    return verify_bundle(bundle.to_bytes(), build_genesis_roots(world), engines)
 
 
 def codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
-def made(world: World, run: str = "made") -> SignedRecord:
+def made(world: MemoryCoalition, run: str = "made") -> SignedRecord:
     institute = world[INSTITUTE]
-    return institute.actuate(permit_of(world, institute.intent("plain/own", run=run)))
+    return institute.record_materialization(obtain_permit(world, institute.intent("plain/own", run=run)))
 
 
-def made_late(world: World) -> SignedRecord:
+def made_late(world: MemoryCoalition) -> SignedRecord:
     """Something that was started after its permit's end."""
     institute = world[INSTITUTE]
     honest = institute.holdings.get(made(world).id)
@@ -63,23 +79,23 @@ def made_late(world: World) -> SignedRecord:
     return record
 
 
-def made_without_a_quorum(world: World) -> SignedRecord:
+def made_without_a_quorum(world: MemoryCoalition) -> SignedRecord:
     """Something whose permit names two votes of four."""
     institute = world[INSTITUTE]
-    honest = institute.holdings.get(permit_of(world, institute.intent("plain/own", run="thin")).id)
+    honest = institute.holdings.get(obtain_permit(world, institute.intent("plain/own", run="thin")).id)
     assert honest is not None
     body = msgspec.structs.replace(honest.body, votes=honest.body.votes[:2], salt=NO_SALT)
     thin = institute.node.create_record("permit", body, START, subject=(honest.body.intent,))
     institute.holdings.admit([thin])
-    return institute.actuate(thin)
+    return institute.record_materialization(thin)
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
-def reason_of(world: World, targets: Sequence[bytes]) -> str:
+def reason_of(world: MemoryCoalition, targets: Sequence[bytes]) -> str:
     with pytest.raises(VerificationError) as caught:
         verified(world, targets)
     return caught.value.reason
@@ -89,7 +105,7 @@ def reason_of(world: World, targets: Sequence[bytes]) -> str:
     ("making", "code"), [(made_late, "permit_expired"), (made_without_a_quorum, "no_quorum")]
 )
 def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
-    world: World, making: Any, code: str
+    world: MemoryCoalition, making: Any, code: str
 ) -> None:
     institute = world[INSTITUTE]
     bad = making(world)
@@ -100,11 +116,13 @@ def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
     assert reason_of(world, [bad.id]) == code
 
 
-def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(world: World) -> None:
+def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(
+    world: MemoryCoalition,
+) -> None:
     institute = world[INSTITUTE]
     one, two = made(world, "one"), made(world, "two")
     for name in (NORTH, SOUTH, BOARD):
-        share(world, INSTITUTE, name)
+        copy_execution_records(world, INSTITUTE, name)
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
     assert tracked.status == "refused"
     assert all(two.id in vote.body.adverse for vote in tracked.votes.values())
@@ -114,7 +132,7 @@ def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(w
     assert reason_of(world, [one.id, two.id]) == "slot_twice"
 
 
-def test_two_actuations_of_one_slot_with_another_before_them(world: World) -> None:
+def test_two_actuations_of_one_slot_with_another_before_them(world: MemoryCoalition) -> None:
     """What voters strike no bundle lets pass: who made it, what, which partition and which generation."""
     institute = world[INSTITUTE]
     first = made(world, "first")
@@ -125,29 +143,33 @@ def test_two_actuations_of_one_slot_with_another_before_them(world: World) -> No
         (group,) = body.classes
         item = msgspec.structs.replace(group.items[0], previous=previous)
         groups = (msgspec.structs.replace(group, items=(item,)),)
-        targets.append(institute.actuate(permit_of(world, institute.intent(groups=groups, run=run))).id)
+        targets.append(
+            institute.record_materialization(
+                obtain_permit(world, institute.intent(groups=groups, run=run))
+            ).id
+        )
     assert reason_of(world, targets) == "slot_twice"
     for name in (NORTH, SOUTH, BOARD):
-        share(world, INSTITUTE, name)
+        copy_execution_records(world, INSTITUTE, name)
     assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).standing == "refused"
 
 
-def test_claimed_input_is_checked_though_the_actuation_does_not_name_it(world: World) -> None:
+def test_claimed_input_is_checked_though_the_actuation_does_not_name_it(world: MemoryCoalition) -> None:
     """Who names fewer inputs than were claimed hides none from a stranger."""
     institute = world[INSTITUTE]
     source = made(world, "source")
-    permit = permit_of(world, institute.intent("plain/x", inputs=(source.id,)))
-    record = institute.actuate(permit, inputs=())
+    permit = obtain_permit(world, institute.intent("plain/x", inputs=(source.id,)))
+    record = institute.record_materialization(permit, inputs=())
     twin = made(world, "twin")
     assert verified(world, [record.id]).votes_rejudged == 6
     assert reason_of(world, [record.id, twin.id]) == "slot_twice"
 
 
-def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: World) -> None:
+def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
     vote = tracked.votes[NORTH]
-    ask = bodied(tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id))))
+    ask = with_body_changes(tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id))))
     held = {i: r for i in ask.body.relied if (r := institute.holdings.get(i)) is not None}
     held |= {ask.id: ask, tracked.intent.id: tracked.intent}
     governance = institute.holdings.get_governance()
@@ -158,14 +180,14 @@ def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: World) 
 # Bounds of what is made
 
 
-def obliging(count: int) -> World:
+def obliging(count: int) -> MemoryCoalition:
     rules = '@id("base") permit(principal, action, resource);\n'
     for rows in range(2, 2 + count):
         rules += (
             f'@id("rows-{rows}") @mode("restrict") @reason("small_group") @obliges("min_group_rows(rows={rows})")\n'
             'forbid(principal, action == Action::"materialize", resource in DataClass::"released");\n'
         )
-    return World(policy=policy_body(rules))
+    return MemoryCoalition(policy=build_policy_body(rules))
 
 
 @pytest.mark.slow
@@ -180,11 +202,11 @@ def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
         assert verified(world, [tracked.refusal.id]).level == "re-judged"
     else:
         assert tracked.status == "permitted"
-        record = institute.actuate(tracked.permit.record)
+        record = institute.record_materialization(tracked.permit.record)
         assert verified(world, [record.id]).level == "re-judged"
 
 
-def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -> None:
+def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: MemoryCoalition) -> None:
     """Each has room for its own; a claim that has none for those of all is no permit, and the cause is told."""
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
@@ -197,7 +219,9 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -
             mode=type(judgement.outcome.mode)("restrict"),
             obligations=merge_reasons(tuple(own)),
         )
-        votes.append(bodied(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),)))
+        votes.append(
+            with_body_changes(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),))
+        )
     epoch = institute.holdings.epoch
     found = tally_votes(votes[:3], tracked.ask, tracked.intent, epoch)
     assert isinstance(found, UndecidedTally)
@@ -209,19 +233,21 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -
         mode=votes[0].body.judgements[0].outcome.mode,
         obligations=merge_reasons(*(v.body.judgements[0].outcome.obligations for v in votes)),
     )
-    permit = bodied(tracked.permit, claims=(claim,))
+    permit = with_body_changes(tracked.permit, claims=(claim,))
     problem = find_permit_problem(permit, tracked.intent, {v.id: v for v in votes}, epoch)
     assert problem is not None
     assert problem.cause.code == "classes_many"
 
 
-def test_consent_that_a_voter_adds_bounds_its_vote(world: World) -> None:
+def test_consent_that_a_voter_adds_bounds_its_vote(world: MemoryCoalition) -> None:
     """A newer policy that only voters hold ends the vote where its consent ends."""
     institute, south = world[INSTITUTE], world[SOUTH]
-    source = released(world, SOUTH)
-    share(world, SOUTH, INSTITUTE)
-    world.tell(south.owner_policy(1, released=("standing", START + YEAR)))
-    world.tell(south.owner_policy(2, released=("standing", START + 90)), only=[NORTH, BOARD, SOUTH])
+    source = materialize_released_asset(world, SOUTH)
+    copy_execution_records(world, SOUTH, INSTITUTE)
+    world.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
+    world.distribute_records(
+        south.owner_policy(2, released=("standing", START + 90)), only=[NORTH, BOARD, SOUTH]
+    )
     tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
     assert tracked.votes[NORTH].body.expires == START + 90
 
@@ -239,7 +265,7 @@ def test_consent_that_a_voter_adds_bounds_its_vote(world: World) -> None:
     ],
 )
 def test_ids_out_of_order_or_twice_are_unreadable(
-    world: World, kind: str, field: str, form: type[Any]
+    world: MemoryCoalition, kind: str, field: str, form: type[Any]
 ) -> None:
     institute = world[INSTITUTE]
     permitted = world.decide(institute.intent("plain/x"))

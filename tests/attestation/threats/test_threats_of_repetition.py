@@ -15,28 +15,41 @@ from comity.protocol.bodies.execution import Observation, Transition
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, DEPENDENCY_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from stories import permit_of, roots_of, share
-from world import ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, Organization, World, policy_body
+from lineage_scenarios import build_genesis_roots, copy_execution_records, obtain_permit
+from memory_coalition import (
+    ENGINES,
+    INSTITUTE,
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    MemoryOrganization,
+    build_policy_body,
+)
 
 MANY = 2 * ADVERSE_PER_SUBJECT_MAX + 8
 
 
-def delegated() -> World:
+def delegated() -> MemoryCoalition:
     """Clinic North's operator has delegated to an agent; releases stand consented to."""
-    world = World(policy=policy_body(RULES))
+    world = MemoryCoalition(policy=build_policy_body(RULES))
     north = world[NORTH]
-    world.tell(north.owner_policy(released=("standing", START + YEAR)))
+    world.distribute_records(north.owner_policy(released=("standing", START + YEAR)))
     north.credential("operator/lead", delegations=2)
     north.credential("agent/maker", kind="agent", under="operator/lead", delegations=0)
-    world.tell(*(record for _, record in north.credentials.values()))
+    world.distribute_records(*(record for _, record in north.credentials.values()))
     return world
 
 
-def made_by_agent(world: World) -> bytes:
+def made_by_agent(world: MemoryCoalition) -> bytes:
     north = world[NORTH]
     intent = north.intent("plain/base", who="agent/maker", run="agent")
-    made = north.actuate(permit_of(world, intent, north.ticket("agent/maker", ["plain/base"], run="agent")))
-    share(world, NORTH, INSTITUTE)
+    made = north.record_materialization(
+        obtain_permit(world, intent, north.ticket("agent/maker", ["plain/base"], run="agent"))
+    )
+    copy_execution_records(world, NORTH, INSTITUTE)
     return made.id
 
 
@@ -62,7 +75,7 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
     (lead, _), (agent, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
     junk = revoked_often(agent, held.id, MANY)
     said = later_than(junk, lead, held.id)
-    world.tell(*((*junk, said) if first == "agent" else (said, *junk)))
+    world.distribute_records(*((*junk, said) if first == "agent" else (said, *junk)))
     # The agent may not take back what was given to it, so what it says is looked at by nobody.
     assert [record.id for record in world[SOUTH].holdings.list_adverse_records([held.id])] == [said.id]
     intent = north.intent("plain/base", who="agent/maker", run="agent")
@@ -76,10 +89,10 @@ def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_de
     north = world[NORTH]
     lead, agent = (north.credentials[who][0] for who in ("operator/lead", "agent/maker"))
     own = north.ticket("agent/maker", ["plain/base"])
-    world.tell(own)
+    world.distribute_records(own)
     junk = revoked_often(agent, own.id, MANY)
     said = later_than(junk, lead, own.id)
-    world.tell(*junk, said)
+    world.distribute_records(*junk, said)
     looked_at = [record.id for record in world[SOUTH].holdings.list_adverse_records([own.id])]
     assert said.id in looked_at
     assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX + 1
@@ -90,10 +103,10 @@ def test_a_key_that_may_not_take_back_is_looked_at_by_nobody() -> None:
     north, south = world[NORTH], world[SOUTH]
     held = north.credentials["agent/maker"][1]
     other = south.credentials["automation/main"][0]
-    world.tell(
+    world.distribute_records(
         *revoked_often(other, held.id, 3), *revoked_often(north.credentials["automation/main"][0], held.id, 3)
     )
-    world.tell(*revoked_often(south.owner, held.id, 3))
+    world.distribute_records(*revoked_often(south.owner, held.id, 3))
     assert world[SOUTH].holdings.list_adverse_records([held.id]) == ()
 
 
@@ -117,7 +130,7 @@ def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
     said = next(record for record in reports("operator/lead", 64) if record.id > bound)
     for records in ((*junk, said), (said, *junk)):
         world = delegated()
-        world.tell(*records, only=[SOUTH])
+        world.distribute_records(*records, only=[SOUTH])
         looked_at = [record.id for record in world[SOUTH].holdings.list_adverse_records([made])]
         assert said.id in looked_at
         assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX
@@ -132,11 +145,11 @@ def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
         return world.decide(world[INSTITUTE].intent("plain/used", inputs=(made,), run=run))
 
     (lead, above), (_, held) = (world[NORTH].credentials[who] for who in ("operator/lead", "agent/maker"))
-    world.tell(world[NORTH].revoke(above.id))
+    world.distribute_records(world[NORTH].revoke(above.id))
     before = asked("before")
     assert before.standing == "permitted"
     # The key of a delegator is lost, and whoever has it takes back what it delegated as often as a vote has room.
-    world.tell(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
+    world.distribute_records(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
     after = asked("after")
     assert after.standing == "permitted"
     assert {len(vote.body.adverse) for vote in after.votes.values()} <= {1, 2}
@@ -144,12 +157,14 @@ def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
 
 @pytest.mark.slow
 def test_who_voted_for_an_input_does_not_bar_it_by_words_on_its_own_vote() -> None:
-    world = World()
+    world = MemoryCoalition()
     institute, north = world[INSTITUTE], world[NORTH]
     permitted = world.decide(institute.intent("plain/base"))
-    made = institute.actuate(permitted.permit.record)
+    made = institute.record_materialization(permitted.permit.record)
     mine = permitted.votes[NORTH]
-    world.tell(*(north.observe(mine.id, "failed", f"check_{i}") for i in range(ADVERSE_PER_VOTE_MAX)))
+    world.distribute_records(
+        *(north.observe(mine.id, "failed", f"check_{i}") for i in range(ADVERSE_PER_VOTE_MAX))
+    )
     used = world.decide(institute.intent("plain/used", inputs=(made.id,)))
     assert used.standing == "permitted"
     assert all(vote.body.adverse == () for vote in used.votes.values())
@@ -159,7 +174,7 @@ def test_what_is_struck_is_not_struck_again() -> None:
     world = delegated()
     north = world[NORTH]
     (lead, _), (_, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
-    world.tell(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
+    world.distribute_records(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
     codes = {cause.code for cause in tracked.causes}
@@ -167,14 +182,14 @@ def test_what_is_struck_is_not_struck_again() -> None:
     assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
 
 
-def relied_on(world: World) -> tuple[Any, SignedRecord]:
+def relied_on(world: MemoryCoalition) -> tuple[Any, SignedRecord]:
     """An intent that rests, beside its own credential, on another intent, whose credential was taken back."""
     north = world[NORTH]
     credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
-    world.tell(credential)
+    world.distribute_records(credential)
     other = north.intent("plain/x", who="automation/other", run="x")
-    world.tell(other)
-    world.tell(north.revoke(credential.id))
+    world.distribute_records(other)
+    world.distribute_records(north.revoke(credential.id))
     return other, credential
 
 
@@ -182,18 +197,18 @@ def test_a_stranger_has_the_credentials_of_all_intents_that_an_ask_relies_on() -
     world = delegated()
     north = world[NORTH]
     other, credential = relied_on(world)
-    permit = permit_of(world, north.intent("plain/base", run="real"), other)
-    made = north.actuate(permit)
+    permit = obtain_permit(world, north.intent("plain/base", run="real"), other)
+    made = north.record_materialization(permit)
     data = export_bundle((made.id,), north.holdings)
     assert credential.id in {record.id for record in data.records}
-    assert verify_bundle(data.to_bytes(), roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(data.to_bytes(), build_genesis_roots(world), ENGINES).level == "re-judged"
 
 
 def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines() -> None:
     world = delegated()
     north, south = world[NORTH], world[SOUTH]
     credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
-    world.tell(credential, only=[name for name in world.members if name != SOUTH])
+    world.distribute_records(credential, only=[name for name in world.members if name != SOUTH])
     other = north.intent("plain/x", who="automation/other", run="x")
     north.holdings.admit([other])
     intent = north.intent("plain/base", run="real")
@@ -205,7 +220,7 @@ def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines(
     (*_, answer) = south.voter.handle(START, asked)
     assert isinstance(answer, SendDecline)
     assert (answer.code, answer.missing) == ("records_missing", (credential.id,))
-    world.tell(credential, only=[SOUTH])
+    world.distribute_records(credential, only=[SOUTH])
     (*_, answer) = south.voter.handle(START, asked)
     assert isinstance(answer, SendVote)
 
@@ -213,29 +228,29 @@ def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines(
 TIMES = ADVERSE_PER_VOTE_MAX + 8
 
 
-def _withdrawn_often(liar: Organization, made: bytes) -> list[SignedRecord]:
+def _withdrawn_often(liar: MemoryOrganization, made: bytes) -> list[SignedRecord]:
     praise = liar.observe(made, "passed")
     return [praise, *(liar.observe(praise.id, "withdrawn", f"once_{i}") for i in range(TIMES))]
 
 
-def _praised_often(liar: Organization, made: bytes) -> list[SignedRecord]:
+def _praised_often(liar: MemoryOrganization, made: bytes) -> list[SignedRecord]:
     return [liar.observe(made, "passed", f"claim_{i}") for i in range(TIMES)]
 
 
-def _revoked(liar: Organization, made: bytes) -> list[SignedRecord]:
+def _revoked(liar: MemoryOrganization, made: bytes) -> list[SignedRecord]:
     return [r for praise in _praised_often(liar, made) for r in (praise, liar.revoke(praise.id))]
 
 
-def _suspended(liar: Organization, made: bytes) -> list[SignedRecord]:
+def _suspended(liar: MemoryOrganization, made: bytes) -> list[SignedRecord]:
     return [r for praise in _praised_often(liar, made) for r in (praise, liar.suspend(praise.id, START + 60))]
 
 
-def _released_and_revoked(liar: Organization, _made: bytes) -> list[SignedRecord]:
+def _released_and_revoked(liar: MemoryOrganization, _made: bytes) -> list[SignedRecord]:
     given = [liar.transition(f"{INSTITUTE}/**", not_after=START + YEAR + i) for i in range(TIMES)]
     return [r for each in given for r in (each, liar.revoke(each.id))]
 
 
-def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
+def _released_twice(liar: MemoryOrganization, _made: bytes) -> list[SignedRecord]:
     """Each number twice, and more than an ask has room for: of some pairs it would name one."""
     body = Transition(
         salt=NO_SALT, type="release", asset=f"{INSTITUTE}/**", not_before=START, not_after=START + YEAR
@@ -252,19 +267,19 @@ def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
     "says", [_withdrawn_often, _revoked, _suspended, _released_and_revoked, _released_twice]
 )
 def test_who_praises_and_takes_it_back_refuses_nobody_else(says: Callable[..., list[SignedRecord]]) -> None:
-    world = World()
+    world = MemoryCoalition()
     institute = world[INSTITUTE]
-    made = institute.actuate(permit_of(world, institute.intent("plain/made", run="made")))
-    world.tell(*says(world[SOUTH], made.id))
+    made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
+    world.distribute_records(*says(world[SOUTH], made.id))
     tracked = world.decide(institute.intent("plain/used", inputs=(made.id,)))
     assert tracked.status == "permitted", tracked.causes
 
 
 def test_what_was_suspended_is_relied_on_again() -> None:
-    world = World()
+    world = MemoryCoalition()
     institute, north = world[INSTITUTE], world[NORTH]
-    made = institute.actuate(permit_of(world, institute.intent("plain/made", run="made")))
+    made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
     praise = north.observe(made.id, "passed")
-    world.tell(praise, north.suspend(praise.id, START))
+    world.distribute_records(praise, north.suspend(praise.id, START))
     tracked = world.decide(institute.intent("plain/used", inputs=(made.id,)))
     assert praise.id in tracked.ask.body.relied

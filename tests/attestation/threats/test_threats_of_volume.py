@@ -38,26 +38,26 @@ from comity.protocol.errors import VerificationError
 from comity.protocol.limits import DEPENDENCY_RECORDS_MAX, PARTITION_GROUPS_MAX
 from comity.protocol.serialization.envelope import SignedRecord, assemble_record
 from comity.protocol.serialization.identifiers import sha256
-from stories import permit_of, roots_of
-from world import BOARD, COLUMNS, ENGINES, FOUR, NORTH, SOUTH, START, World
+from lineage_scenarios import build_genesis_roots, obtain_permit
+from memory_coalition import BOARD, COLUMNS, ENGINES, FOUR_MEMBERS, NORTH, SOUTH, START, MemoryCoalition
 
 pytestmark = pytest.mark.slow
 
 DPO = "data-protection-officer"
-THIRTEEN = tuple(sorted((*FOUR, *(f"m{number}.example" for number in range(9)))))
+THIRTEEN = tuple(sorted((*FOUR_MEMBERS, *(f"m{number}.example" for number in range(9)))))
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
 def test_an_ask_that_mentions_one_input_thousands_of_times(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its certificate is checked once for the judgement, not once for each mention."""
     north = world[NORTH]
-    made = north.actuate(permit_of(world, north.intent("plain/a")))
+    made = north.record_materialization(obtain_permit(world, north.intent("plain/a")))
     items = tuple(OutputPartition(generation=1, partition=str(n), inputs=(made.id,) * 64) for n in range(100))
     groups = tuple(
         PartitionGroup(asset=f"{NORTH}/plain/big-{n}", items=items, inputs=(made.id,), reversible=True)
@@ -73,13 +73,13 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(
     monkeypatch.setattr(judgement_module, "verify_input", counted)
     tracked = world.decide(intent)
     assert tracked.status == "permitted"
-    assert read == [made.id] * len(FOUR)
+    assert read == [made.id] * len(FOUR_MEMBERS)
 
 
-def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
+def test_a_vote_that_names_an_intent_as_its_ask(world: MemoryCoalition) -> None:
     """A stranger's bundle of it is refused with a reason."""
     north = world[NORTH]
-    permit = permit_of(world, north.intent("plain/a"))
+    permit = obtain_permit(world, north.intent("plain/a"))
     vote = north.holdings.get(north.holdings.get(permit.id).body.votes[0])
     assert vote is not None
     ask, intent = vote.body.ask, vote.body.intent
@@ -89,12 +89,12 @@ def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
         north.holdings.admit([spliced])
         bundle = export_bundle((spliced.id,), north.holdings).to_bytes()
         with pytest.raises(VerificationError, match=r"vote_wrong|record_missing"):
-            verify_bundle(bundle, roots_of(world), ENGINES)
+            verify_bundle(bundle, build_genesis_roots(world), ENGINES)
 
 
 @pytest.mark.parametrize("columns", [(), COLUMNS])
 def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
-    world = World((NORTH, SOUTH))
+    world = MemoryCoalition((NORTH, SOUTH))
     north = world[NORTH]
     names = [f"plain/asset_number_{n}" for n in range(PARTITION_GROUPS_MAX)]
     tracked = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))
@@ -107,7 +107,7 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
         edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in EDITION_LIMITS.items()
     }
     monkeypatch.setattr("comity.attestation.state_machines.voter.EDITION_LIMITS", bounds)
-    world = World()
+    world = MemoryCoalition()
     north = world[NORTH]
     tracked = world.decide(
         north.intent(*[f"plain/a{n}" for n in range(8)], columns=COLUMNS, purpose="survival_study")
@@ -116,10 +116,10 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
     assert {cause.code for cause in tracked.causes} == {"vote_large"}
     assert tracked.refusal is not None
     bundle = export_bundle((tracked.refusal.id,), north.holdings).to_bytes()
-    assert verify_bundle(bundle, roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle, build_genesis_roots(world), ENGINES).level == "re-judged"
 
 
-def test_columns_that_policy_classes_and_an_intent_does_not_declare(world: World) -> None:
+def test_columns_that_policy_classes_and_an_intent_does_not_declare(world: MemoryCoalition) -> None:
     """Which columns may be written is not evaded by naming none."""
     north = world[NORTH]
     tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
@@ -139,16 +139,18 @@ def notes_of(tracked: Any) -> list[Cause]:
     ]
 
 
-def approved(world: World, flood: list[SignedRecord]) -> str:
+def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
     """How an intent that needs an approval stands after it, where somebody has published a flood."""
     north, board = world[NORTH], world[BOARD]
-    world.tell(board.credential("operator/dpo", classes=(DPO,), actions=("approve",), assets=("*/**",)))
-    world.tell(*flood)
+    world.distribute_records(
+        board.credential("operator/dpo", classes=(DPO,), actions=("approve",), assets=("*/**",))
+    )
+    world.distribute_records(*flood)
     intent = north.intent("pooled")
     assert world.decide(intent).standing == "deferred"
-    world.tell(board.approve("operator/dpo", intent))
+    world.distribute_records(board.approve("operator/dpo", intent))
     for at, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
-        world.carry(north.requester, north.requester.handle(at, event), at, frozenset())
+        world.dispatch_effects(north.requester, north.requester.handle(at, event), at, frozenset())
     tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     return tracked.status
@@ -156,7 +158,7 @@ def approved(world: World, flood: list[SignedRecord]) -> str:
 
 def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
     for publishers in ((), (SOUTH,)):
-        world = World(publishers=publishers)
+        world = MemoryCoalition(publishers=publishers)
         flood = [
             world[SOUTH].owner.create_record(
                 "reference_values",
@@ -166,11 +168,11 @@ def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
             )
             for n in range(DEPENDENCY_RECORDS_MAX + 4)
         ]
-        quiet = approved(World(publishers=publishers), [])
+        quiet = approved(MemoryCoalition(publishers=publishers), [])
         assert approved(world, flood) == quiet == "permitted"
 
 
-def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: World) -> None:
+def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: MemoryCoalition) -> None:
     south = world[SOUTH]
     north_intent = world[NORTH].intent("pooled")
     body = Observation(salt=NO_SALT, claim="approval", shown=north_intent.header.body.digest)
@@ -180,20 +182,20 @@ def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: World) -> N
         )
         for n in range(DEPENDENCY_RECORDS_MAX)
     ]
-    world.tell(north_intent)
+    world.distribute_records(north_intent)
     assert approved(world, flood) == "permitted"
 
 
-def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: World) -> None:
+def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: MemoryCoalition) -> None:
     """They are noted where something waits for approvals, once for each member, and never where nothing does."""
     north, south = world[NORTH], world[SOUTH]
     waiting = north.intent("pooled")
     right = north.intent(*[f"plain/a{n}" for n in range(10)], columns=COLUMNS, purpose="survival_study")
     for intent in (waiting, right):
-        world.tell(intent)
+        world.distribute_records(intent)
         for number in range(8):
             body = Observation(salt=NO_SALT, claim="approval", not_after=number)
-            world.tell(
+            world.distribute_records(
                 south.node.create_record("observation", body, START, subject=(intent.id,), outcome="approved")
             )
     permitted = world.decide(right)
@@ -205,7 +207,7 @@ def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: World) 
 
 def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.MonkeyPatch) -> None:
     """With thirteen votes there are more than a thousand subsets that are a quorum; with one liar, three are tried."""
-    world = World(THIRTEEN)
+    world = MemoryCoalition(THIRTEEN)
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
     assert tracked.ask is not None
@@ -237,7 +239,7 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
     assert tried <= 3
 
 
-def tracked_vote(world: World, tracked: Any, judgement: Any) -> Any:
+def tracked_vote(world: MemoryCoalition, tracked: Any, judgement: Any) -> Any:
     """A vote of the first member that says something else."""
     name = THIRTEEN[0]
     vote = next(v for v in tracked.votes.values())
@@ -251,7 +253,7 @@ def tracked_vote(world: World, tracked: Any, judgement: Any) -> Any:
 # Records that nobody vouches for yet
 
 
-def orphan(world: World, number: int, size: int = 10) -> SignedRecord:
+def orphan(world: MemoryCoalition, number: int, size: int = 10) -> SignedRecord:
     """A record by a key that no record here vouches for."""
     author = world[SOUTH].node
     stray = type(author)(
@@ -264,7 +266,7 @@ def orphan(world: World, number: int, size: int = 10) -> SignedRecord:
     return stray.create_record("ask", msgspec.structs.replace(ask, relied=relied), START)
 
 
-def test_a_peer_fills_no_other_peers_place_for_what_waits(world: World) -> None:
+def test_a_peer_fills_no_other_peers_place_for_what_waits(world: MemoryCoalition) -> None:
     parking = WaitingRecords()
     honest = orphan(world, 0)
     parking.enqueue(honest, "honest", sha256(b"0"))
@@ -282,7 +284,7 @@ def test_a_peer_fills_no_other_peers_place_for_what_waits(world: World) -> None:
     assert len(parking.pop_for_authority(sha256(b"0"))) == SOURCES_MAX
 
 
-def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: World) -> None:
+def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: MemoryCoalition) -> None:
     """An id says nothing of signatures: what waits is the copy, and the good one verifies when its time comes."""
     north = world[NORTH]
     leaf = north.credential("operator/late", kind="person")

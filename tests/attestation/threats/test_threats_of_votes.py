@@ -24,12 +24,12 @@ from comity.protocol.limits import LEASE_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from world import BOARD, COLUMNS, INSTITUTE, NORTH, SOUTH, START, World
+from memory_coalition import BOARD, COLUMNS, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
 
 Lie = Callable[[Vote], Vote]
 
 
-def lying(world: World, name: str, lie: Lie) -> None:
+def lying(world: MemoryCoalition, name: str, lie: Lie) -> None:
     """Have a member sign other votes than it arrives at."""
     organization = world[name]
     honest = organization.voter.handle
@@ -73,7 +73,7 @@ TINY = Extent(items=((0, 0),), columns=((0, 0),))
 @pytest.mark.parametrize("expires", [START + 1, START + 2, START, 0, START + LEASE_S + 1])
 def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     """It counts for nothing, or no other's permit ends with it."""
-    world = World()
+    world = MemoryCoalition()
     lying(world, SOUTH, expiring(expires))
     tracked = world.decide(world[INSTITUTE].intent("plain/x"))
     assert tracked.status == "permitted"
@@ -100,7 +100,7 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
 @pytest.mark.parametrize("quick", [0, 1, 2])
 def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> None:
     """With a lie among the first quorum the requester waits for who has not answered yet, and takes the best."""
-    world = World()
+    world = MemoryCoalition()
     institute = world[INSTITUTE]
     lying(world, SOUTH, lie)
     intent = institute.intent("plain/x", columns=COLUMNS)
@@ -122,14 +122,14 @@ def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> 
 
 def test_a_quorum_that_agrees_is_enough() -> None:
     """Nothing better can come where the silent member could only agree: nobody waits for it."""
-    world = World()
+    world = MemoryCoalition()
     intent = world[INSTITUTE].intent("plain/x", columns=COLUMNS)
     assert carried_in_order(world, intent, [INSTITUTE, NORTH, BOARD]) == ["asking", "asking", "permitted"]
     restricted = world[NORTH].intent("released", columns=COLUMNS, purpose="survival_study")
     assert carried_in_order(world, restricted, [NORTH, BOARD, SOUTH]) == ["asking", "asking", "permitted"]
 
 
-def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> list[str]:
+def carried_in_order(world: MemoryCoalition, intent: SignedRecord, order: list[str]) -> list[str]:
     """File an intent and deliver the members' votes one by one. Returns the standing after each."""
     requester = world[intent.header.member].requester
     effects = requester.handle(START, IntentFiled(intent))
@@ -148,9 +148,9 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
 @pytest.mark.slow
 def test_a_trickle_of_news_uses_up_no_asks() -> None:
     """Fifty small records of a liar would else end every intent that waits; the approval still lifts it."""
-    world = World(publishers=(SOUTH,))
+    world = MemoryCoalition(publishers=(SOUTH,))
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]
-    world.tell(
+    world.distribute_records(
         board.credential(
             "operator/dpo", classes=("data-protection-officer",), actions=("approve",), assets=("*/**",)
         )
@@ -162,10 +162,16 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
     for number in range(60):
         now += int(MIN_REQUEST_INTERVAL_S) + 1
         body = ReferenceValues(salt=NO_SALT, code=(sha256(str(number).encode()),))
-        world.tell(south.owner.create_record("reference_values", body, START, name=f"n{number}"))
-        world.tell(south.observe(intent.id, "passed", claim=f"check_{number}"))
-        world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
+        world.distribute_records(
+            south.owner.create_record("reference_values", body, START, name=f"n{number}")
+        )
+        world.distribute_records(south.observe(intent.id, "passed", claim=f"check_{number}"))
+        world.dispatch_effects(
+            north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset()
+        )
     assert (tracked.status, tracked.request_count) == ("deferred", 1)
-    world.tell(board.approve("operator/dpo", intent))
-    world.carry(north.requester, north.requester.handle(now + 9, UpdatesArrived()), now + 9, frozenset())
+    world.distribute_records(board.approve("operator/dpo", intent))
+    world.dispatch_effects(
+        north.requester, north.requester.handle(now + 9, UpdatesArrived()), now + 9, frozenset()
+    )
     assert tracked.status == "permitted"

@@ -12,11 +12,11 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.introspection.step_facts import list_reexecuted_runs
-from dagster_runs import materialized
-from houses import RunningHouse
+from dagster_runs import get_materialization_metadata
+from in_process_nodes import InProcessNode
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
@@ -31,7 +31,7 @@ def job_of(folder: str) -> dg.JobDefinition:
 class Study:
     """A job of governed assets whose runs are executed again as Dagster does it."""
 
-    def __init__(self, house: RunningHouse, base: Path, *assets: dg.AssetsDefinition | dg.AssetSpec) -> None:
+    def __init__(self, house: InProcessNode, base: Path, *assets: dg.AssetsDefinition | dg.AssetSpec) -> None:
         self.house = house
         self.instance = dg.DagsterInstance.ephemeral()
         home = str(house.home.path)
@@ -56,9 +56,13 @@ class Study:
 
     async def made(self, result: Any, asset: str) -> tuple[Any, int]:
         """The body of the intent of an asset that a run made, and the number of its attempt."""
-        metadata = materialized(result)[asset]
-        record = await self.house.ask(lambda client: client.get_record(metadata["comity/record"]), "reader")
-        intent = await self.house.ask(lambda client: client.get_intent(metadata["comity/intent"]), "reader")
+        metadata = get_materialization_metadata(result)[asset]
+        record = await self.house.call_api(
+            lambda client: client.get_record(metadata["comity/record"]), "reader"
+        )
+        intent = await self.house.call_api(
+            lambda client: client.get_intent(metadata["comity/intent"]), "reader"
+        )
         return intent["body"], record["body"]["attempt"]
 
     async def newest(self, asset: str) -> str:
@@ -85,14 +89,14 @@ def failing(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinit
 
 async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
     """More of them than a few: each is begun before it works."""
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(12, dg.RetryPolicy(max_retries=12)))
         _, attempt = await study.made(await study.run(), "plain/a")
         assert attempt == 13
 
 
 async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(2))
         first = await study.run()
         second = await study.run(again=first.run_id)
@@ -104,7 +108,7 @@ async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place:
 
 
 async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(1))
         assert not (await study.run()).success
         second = await study.run()
@@ -156,7 +160,7 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
 @pytest.mark.parametrize(("failures", "attempts"), [([False], 1), ([True, False], 2)])
 async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         study = Study(house, place / "own", graph(lambda: failures.pop(0)))
         _, attempt = await study.made(await study.run(), "plain/a")
         assert attempt == attempts
@@ -165,7 +169,7 @@ async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bo
 @pytest.mark.parametrize("failures", [[], [True]])
 async def test_a_graph_is_recorded_as_made_from_what_it_has_read(place: Path, failures: list[bool]) -> None:
     """Also where its input has a newer version before its next op begins."""
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         source = Study(house, place / "own", failing(0))
         await source.run()
         first = await source.newest("plain/a")

@@ -16,7 +16,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-import made_evidence
+import synthetic_evidence
 from comity.attestation.bundles.engine_ids import compute_engine_id
 from comity.attestation.evaluation import evidence as appraisal
 from comity.dagster_bridge import govern
@@ -30,27 +30,27 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.lifecycle import permit_requests
 from comity.steps.node_access import attesting_client
 from comity.steps.node_access.retrying_client import RetryingClient
-from command_line import comity
-from dagster_runs import failure
-from houses import DEADLINE_S
-from made_tpm import ROOT, MadeTpm
+from command_line import run_comity
+from dagster_runs import get_step_failure
+from fake_tpm import ROOT, FakeTpm
+from in_process_nodes import DEADLINE_S
 from organizations import CONTEXT, DIGEST
-from software_tpm import software_tpm
-from studies import (
+from software_tpm import run_software_tpm
+from study_coalitions import (
     APPROVED,
     DEFERRED,
     INSTITUTE,
     NORTH,
-    Member,
-    Studies,
-    clinic_and_institute,
-    eventually,
-    officer,
-    on,
-    policy,
-    studies,
+    StudyHarness,
+    StudyMember,
+    build_asset_rule,
+    build_policy_toml,
+    create_approver,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
 )
-from waiting import Wait
+from waiting import PollTimer
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -58,30 +58,36 @@ pytestmark = [
 ]
 
 RULES = (
-    on("measured", '@mode("defer") @reason("tier_low") @needs("tier(at_least=1)")', "context.tier >= 1")
-    + on("hard*", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
-    + on("*fresh*", '@mode("defer") @reason("evidence_old") @needs("fresh")', "context.fresh")
-    + on("*approved", DEFERRED, APPROVED)
+    build_asset_rule(
+        "measured", '@mode("defer") @reason("tier_low") @needs("tier(at_least=1)")', "context.tier >= 1"
+    )
+    + build_asset_rule(
+        "hard*", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2"
+    )
+    + build_asset_rule("*fresh*", '@mode("defer") @reason("evidence_old") @needs("fresh")', "context.fresh")
+    + build_asset_rule("*approved", DEFERRED, APPROVED)
 )
 _NAMES = itertools.count()
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
+def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[StudyHarness]:
     # A deferred step is known to be so after this wait.
     monkeypatch.setattr(permit_requests, "FIRST_WAIT_S", 0.5)
     monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
-    with studies() as running:
+    with run_study_harness() as running:
         yield running
 
 
-def study(here: Studies, rules: str = RULES) -> tuple[Member, Member]:
+def study(here: StudyHarness, rules: str = RULES) -> tuple[StudyMember, StudyMember]:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
-    here.found("study", [north, institute], policy({"*/**": "health"}), rules, "--publisher", INSTITUTE)
+    here.create_coalition(
+        "study", [north, institute], build_policy_toml({"*/**": "health"}), rules, "--publisher", INSTITUTE
+    )
     return north, institute
 
 
-def run(member: Member, name: str) -> dg.ExecuteInProcessResult:
+def run(member: StudyMember, name: str) -> dg.ExecuteInProcessResult:
     @dg.asset(name=name)
     def table() -> pd.DataFrame:
         return pd.DataFrame({"n": [next(_NAMES)]})
@@ -97,17 +103,17 @@ def run(member: Member, name: str) -> dg.ExecuteInProcessResult:
     return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
 
 
-def voted(member: Member, name: str, *inputs: str, **changes: Any) -> Any:
+def voted(member: StudyMember, name: str, *inputs: str, **changes: Any) -> Any:
     """Submit a step, and wait until it is decided or names its needs."""
     answer = member.step(name, *inputs, wait_s=0.5, **changes)
-    wait = Wait(DEADLINE_S)
+    wait = PollTimer(DEADLINE_S)
     while answer.outcome == "held" or (answer.outcome == "defer" and not answer.needs):
         wait.pause()
         answer = member.bridge.get_step(answer.intent)
     return answer
 
 
-def newest(member: Member) -> Any:
+def newest(member: StudyMember) -> Any:
     return member.reader().get_intent(
         max(member.reader().list_intents(), key=lambda intent: intent["at"])["intent"]
     )
@@ -118,70 +124,76 @@ def deciding(asked: Any) -> tuple[int, str]:
     return shown["tier"], next((line["check"] for line in shown["lines"] if line["deciding"]), "")
 
 
-def recognise(publisher: Member, north: Member, *words: object) -> str:
+def recognise(publisher: StudyMember, north: StudyMember, *words: object) -> str:
     """Publish reference values, and wait until the requester has them."""
     record = publisher.comity("reference", *words)["record"]
-    eventually(lambda: any(each.id.hex() == record for each in north.records("study", *RECOGNISING)))
+    wait_until_truthy(
+        lambda: any(each.id.hex() == record for each in north.list_records("study", *RECOGNISING))
+    )
     return record
 
 
 RECOGNISING = ("reference_values", "endorsement", "revocation")
 
 
-def with_root(north: Member, institute: Member, kind: str, root: bytes) -> None:
+def with_root(north: StudyMember, institute: StudyMember, kind: str, root: bytes) -> None:
     (north.home.parent / "root.crt").write_bytes(root)
     recognise(institute, north, "publish", "--type", kind, "--root", north.home.parent / "root.crt")
     recognise(north, north, "endorse", "--type", kind, north.home.parent / "root.crt")
 
 
-def from_intent(north: Member, institute: Member) -> str:
+def from_intent(north: StudyMember, institute: StudyMember) -> str:
     """The publisher takes over the evidence of the intent that waits."""
     intent = newest(north)["intent"]
-    eventually(lambda: any(each["intent"] == intent for each in institute.reader().list_intents()))
+    wait_until_truthy(lambda: any(each["intent"] == intent for each in institute.reader().list_intents()))
     return recognise(institute, north, "publish", "--from-intent", intent)
 
 
-def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, monkeypatch: Any) -> None:
+def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(
+    here: StudyHarness, monkeypatch: Any
+) -> None:
     north, institute = study(here)
-    with software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
+    with run_software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
         monkeypatch.setenv("COMITY_ATTESTER", tpm.attester)
         with_root(north, institute, "tpm2", tpm.root.certificate)
         assert not run(north, "measured").success
         assert deciding(newest(north)) == (0, "code")
         from_intent(north, institute)
         assert run(north, "measured").success
-    said = north.says("why", "measured")
+    said = north.run_for_output("why", "measured")
     assert "evidence: tpm2, tier 1" in said
     assert "software TPM" in next(line for line in said.splitlines() if "-> maker" in line)
     assert "decrypted challenges from 1 other member" in said
     assert "The evidence is fresh." in said
-    assert north.version("measured")["governance"]["tier"] == 1
-    assert "device_failed" in str(failure(run(north, "measured"), "measured")), "the TPM is gone"
+    assert north.get_latest_version("measured")["governance"]["tier"] == 1
+    assert "device_failed" in str(get_step_failure(run(north, "measured"), "measured")), "the TPM is gone"
 
 
 def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
-    here: Studies, monkeypatch: Any
+    here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
-    tpm = MadeTpm()
+    tpm = FakeTpm()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     assert not run(north, "hard").success
     from_intent(north, institute)
     assert run(north, "hard").success
-    assert north.version("hard")["governance"]["tier"] == 2
+    assert north.get_latest_version("hard")["governance"]["tier"] == 2
     tpm.extend(4, bytes(32))
     assert not run(north, "hard").success
-    assert re.search(r"-> platform: The platform \S+ does not match any published", north.says("why", "hard"))
+    assert re.search(
+        r"-> platform: The platform \S+ does not match any published", north.run_for_output("why", "hard")
+    )
 
 
 def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
-    here: Studies, monkeypatch: Any
+    here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
     program = here.place / "attest"
     program.write_text(
-        f"#!{sys.executable}\nimport sys, time\nsys.path.insert(0, {str(Path(made_evidence.__file__).parent)!r})\n"
+        f"#!{sys.executable}\nimport sys, time\nsys.path.insert(0, {str(Path(synthetic_evidence.__file__).parent)!r})\n"
         "import made_evidence\nmade = made_evidence.nitro(bytes.fromhex(sys.argv[1]), int(time.time()))\n"
         "sys.stdout.buffer.write(made.quoted.report)\n"
     )
@@ -189,23 +201,23 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     monkeypatch.setenv("COMITY_ATTESTER", f"nitro:{program}")
     assert not run(north, "hard").success
     assert deciding(newest(north)) == (0, "chain")
-    with_root(north, institute, "nitro", made_evidence.nitro(None, 1_000).root_pem)
+    with_root(north, institute, "nitro", synthetic_evidence.nitro(None, 1_000).root_pem)
     values = from_intent(north, institute)
     assert run(north, "hard").success
-    assert north.version("hard")["governance"]["tier"] == 3
+    assert north.get_latest_version("hard")["governance"]["tier"] == 3
     north.comity("lineage", "export", "hard", "--out", here.place / "hard.bundle")
     north.comity("coalition", "roots", "--out", here.place / "roots")
-    assert comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots", "--json").json[
+    assert run_comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots", "--json").json[
         "verified"
     ]
 
-    said = comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots").output
+    said = run_comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots").output
     assert "written at trust tier 3, and signed by the attested execution context" in said
 
     # Another process cannot write under the permit of the attested one.
     client = RetryingClient(north.bridge, 0.0)
     context = replace(CONTEXT, **{name: newest(north)["evidence"][0].get(name, "") for name in MEASURED})
-    answer = client.submit_step(north.form("hard", context=context))
+    answer = client.submit_step(north.build_step_request("hard", context=context))
     start = north.bridge.start_output(StartRequest(answer.intent, "hard")).start
     made = MaterializationRequest(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
     with pytest.raises(NodeError) as refused:
@@ -225,11 +237,11 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
 MEASURED = ("distributions", "code", "lock")
 
 
-def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) -> None:
+def test_the_same_intent_waits_again_after_a_package_was_changed(here: StudyHarness) -> None:
     north, institute = study(here)
     bare = voted(north, "measured", context=None)
     assert (bare.outcome, newest(north)["evidence"]) == ("defer", [])
-    assert "evidence: none, tier 0" in north.says("why", "measured")
+    assert "evidence: none, tier 0" in north.run_for_output("why", "measured")
     recognise(institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code)
     measured = north.step("measured")
     changed = voted(north, "measured", context=replace(CONTEXT, distributions="ab" * 32))
@@ -239,7 +251,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     ]
     with pytest.raises(NodeError):
         north.bridge.start_output(StartRequest(bare.intent, "measured"))
-    said = north.says("why", "measured")
+    said = north.run_for_output("why", "measured")
     assert "-> code: This combination of code and packages does not match any published" in said
     assert f"{INSTITUTE} can mark this context as trusted" in said
     assert ("no longer applies" in said, "decided: execute" in said, "is valid until" in said) == (
@@ -251,18 +263,18 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
 
 
-def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
+def test_a_step_that_waits_keeps_its_evidence_fresh(here: StudyHarness, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 6)
     monkeypatch.setattr(permit_requests, "WAIT_SLICE_S", 0.3)
     for module in (evidence, challenge_requests):
         monkeypatch.setattr(module, "RENEW_S", 3)
-    approve, results = officer(institute, "study"), []
+    approve, results = create_approver(institute, "study"), []
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
     waiting.start()
     try:
-        (asked,) = eventually(lambda: institute.reader().list_intents())
-        eventually(lambda: time.time() > asked["at"] + 7.2)
+        (asked,) = wait_until_truthy(lambda: institute.reader().list_intents())
+        wait_until_truthy(lambda: time.time() > asked["at"] + 7.2)
         assert newest(north)["asks"] == 1, "new evidence that changes nothing costs no ask"
         approve(asked["intent"])
     finally:
@@ -271,21 +283,23 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     assert newest(north)["evidence"][0]["freshness"] == "fresh"
 
 
-def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies) -> None:
+def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: StudyHarness) -> None:
     north = here.member(NORTH)
-    here.found("home", [north], policy({"*/**": "health"}), RULES)
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "health"}), RULES)
     began = time.monotonic()
     assert not run(north, "fresh").success
     assert time.monotonic() - began < 15
-    assert "no other member to issue a challenge" in north.says("why", "fresh")
+    assert "no other member to issue a challenge" in north.run_for_output("why", "fresh")
 
 
-def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
+def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(
+    here: StudyHarness, monkeypatch: Any
+) -> None:
     north, institute = study(here)
-    tpm = MadeTpm()
+    tpm = FakeTpm()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
-    RetryingClient(north.bridge, 0.0).submit_step(north.form("hard_first", wait_s=0.0))
+    RetryingClient(north.bridge, 0.0).submit_step(north.build_step_request("hard_first", wait_s=0.0))
     from_intent(north, institute)
 
     def launched(name: str, device: str) -> Any:
@@ -299,37 +313,37 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
     assert [launched("hard", device).outcome for device in ("tpm2", "")] == ["ungoverned", "defer"]
     held = launched("hard_approved", "tpm2")
     assert {need.code for need in held.needs} == {"approval", "tier"}
-    officer(institute, "study")(held.intent)
-    eventually(
+    create_approver(institute, "study")(held.intent)
+    wait_until_truthy(
         lambda: (
             north.bridge.get_run_statuses(RunStatusRequest(["hard_approved-tpm2"]))[0].standing == "decided"
         )
     )
     assert launched("hard_approved", "tpm2").outcome == "ungoverned"
-    form = north.form("hard_approved", run="hard_approved-tpm2")
+    form = north.build_step_request("hard_approved", run="hard_approved-tpm2")
     answer = RetryingClient(north.bridge, 0.0).submit_step(form)
     assert (answer.intent, answer.outcome) == (held.intent, "execute"), "the approval still counts"
 
 
-def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
+def test_a_step_of_two_coalitions_attests_in_both(here: StudyHarness, monkeypatch: Any) -> None:
     north, _ = study(here)
     monkeypatch.setattr(
         "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(Edition.THIRD)
     )
-    here.found("home", [north], policy({"*/**": "internal"}))
-    tpm = MadeTpm()
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    tpm = FakeTpm()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     client = RetryingClient(north.bridge, 0.0)
     sources = SourceManifest([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
-    answer = client.submit_step(north.form("joint", sources=sources))
+    answer = client.submit_step(north.build_step_request("joint", sources=sources))
     assert answer.outcome == "execute"
     # Records of the third edition cannot name a source.
     for coalition, source in (("home", None), ("study", sources.compute_digests(["joint"])["joint"])):
-        (intent,) = map(decode_body, north.records(coalition, "intent"))
+        (intent,) = map(decode_body, north.list_records(coalition, "intent"))
         assert [each.source for each in intent.classes] == [source]
         bound = {
             (each.type, each.context.sources)
-            for each in map(decode_body, north.records(coalition, "attestation"))
+            for each in map(decode_body, north.list_records(coalition, "attestation"))
         }
         assert ("tpm2", (source,) if source else ()) in bound
         (asked,) = north.reader(coalition).list_intents()
@@ -342,18 +356,21 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
 
 
 @pytest.mark.quick
-def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(here: Studies) -> None:
+def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(here: StudyHarness) -> None:
     north = here.member(NORTH)
-    here.found("home", [north], policy({"*/**": "health"}), RULES)
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "health"}), RULES)
     north.make("measured")
-    assert NORTH in north.says("coalition", "upgrade", "--publisher", "nort.example", status=2)
+    assert NORTH in north.run_for_output("coalition", "upgrade", "--publisher", "nort.example", status=2)
     north.comity("coalition", "upgrade", "--publisher", NORTH, "--out", here.place / "next.toml")
     north.comity("coalition", "join", here.place / "next.toml")
     assert voted(north, "measured").outcome == "defer"
 
     leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
-    leaf.write_bytes(MadeTpm().get_identity()[0])
-    secret.write_bytes(made_evidence.pem(ROOT.certificate) + made_evidence.pem(b"key", label=b"PRIVATE KEY"))
+    leaf.write_bytes(FakeTpm().get_identity()[0])
+    secret.write_bytes(
+        synthetic_evidence.encode_pem(ROOT.certificate)
+        + synthetic_evidence.encode_pem(b"key", label=b"PRIVATE KEY")
+    )
     for words, message in (
         (("publish", "--platform", DIGEST), "require --type"),
         (("publish", "--type", "snp"), "Use --platform"),
@@ -373,25 +390,25 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
         (("endorse", "--type", "tpm2", secret), "contains a private key"),
     ):
         assert message in north.comity("reference", *words, status=2)["error"]["message"]
-    assert north.records("home", *RECOGNISING) == []
+    assert north.list_records("home", *RECOGNISING) == []
 
 
 def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
-    here: Studies, monkeypatch: Any
+    here: StudyHarness, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(challenge_requests, "OPTIONAL_CHALLENGE_TIMEOUT_S", 5.0)
-    north, _ = clinic_and_institute(here)
+    north, _ = create_clinic_and_institute(here)
     north.make("secret_patients")
-    assert north.records("study", "challenge") == []
+    assert north.list_records("study", "challenge") == []
     north.make("released", "secret_patients")
-    assert [each.header.member for each in north.records("study", "challenge")] == [INSTITUTE]
+    assert [each.header.member for each in north.list_records("study", "challenge")] == [INSTITUTE]
 
 
 def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
-    here: Studies, monkeypatch: Any
+    here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
-    tpm, tries = MadeTpm(), itertools.count()
+    tpm, tries = FakeTpm(), itertools.count()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     assert not run(north, "hard").success
@@ -425,7 +442,7 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
     ).success
     tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
     assert dg.materialize([hard_range], resources=store, tags=tags).success
-    made = [decode_body(each) for each in north.records("study", "actuation")]
+    made = [decode_body(each) for each in north.list_records("study", "actuation")]
     assert sorted((each.asset, each.partition, len(each.signature)) for each in made) == [
         (f"{NORTH}/hard_graph", "", 64),
         *((f"{NORTH}/hard_range", day, 64) for day in "ab"),
@@ -433,22 +450,24 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
 
 
 @pytest.mark.quick
-def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies, monkeypatch: Any) -> None:
+def test_a_step_without_the_device_that_has_failed_goes_on_at_once(
+    here: StudyHarness, monkeypatch: Any
+) -> None:
     north, institute = study(here)
     values = recognise(
         institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code
     )
     monkeypatch.setenv("COMITY_ATTESTER", f"tpm2:{here.place / 'nothing'}")
     with pytest.raises(NodeError) as failed:
-        RetryingClient(north.bridge, 0.0).submit_step(north.form("measured"))
+        RetryingClient(north.bridge, 0.0).submit_step(north.build_step_request("measured"))
     assert failed.value.code == "device_failed"
-    said = north.says("why", "measured")
+    said = north.run_for_output("why", "measured")
     assert ("waiting up to 30 seconds for the device" in said, "did not vote" in said) == (True, False)
     answer = north.step("measured", wait_s=5.0)
     assert answer.outcome == "execute"
-    assert values[:16] in north.says("decision", "show", answer.intent, "--working")
+    assert values[:16] in north.run_for_output("decision", "show", answer.intent, "--working")
     voted(north, "hard", context=replace(CONTEXT, image=DIGEST))
-    said = north.says("why", "hard")
+    said = north.run_for_output("why", "hard")
     assert ("require attestation hardware. Set COMITY_ATTESTER" in said, "--from-intent" in said) == (
         True,
         False,

@@ -12,10 +12,10 @@ import dagster as dg
 import pytest
 
 import comity
-from command_line import comity as command
-from dagster_runs import failure, materialized
-from warehouse_clinic import PATIENTS, materialize, running_clinic
-from warehouses import in_engines, warehouse_of
+from command_line import run_comity as command
+from dagster_runs import get_materialization_metadata, get_step_failure
+from warehouse_clinic import PATIENTS, materialize_governed, run_warehouse_clinic
+from warehouses import create_warehouse, parametrize_engines
 
 pytestmark = pytest.mark.slow_file
 
@@ -25,11 +25,11 @@ ALL = "select * from {s}.patients"
 
 @pytest.fixture(scope="module")
 def node():
-    with running_clinic() as member:
+    with run_warehouse_clinic() as member:
         yield member
 
 
-@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+@pytest.fixture(params=parametrize_engines("duckdb", "postgresql"))
 def warehouse(request):
     return with_patients(request.param)
 
@@ -40,7 +40,7 @@ def duck():
 
 
 def with_patients(dialect):
-    found = warehouse_of(dialect)
+    found = create_warehouse(dialect)
     found.run(PATIENTS)
     return found
 
@@ -48,7 +48,7 @@ def with_patients(dialect):
 def run(node, warehouse, *assets, resources=None, digest=True, **options):
     data = {"*": comity.Table(f"{warehouse.schema}.{{name}}", "warehouse", digest=digest)}
     given = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection), **(resources or {})}
-    return materialize(node, list(assets), resources=given, data=data, **options)
+    return materialize_governed(node, list(assets), resources=given, data=data, **options)
 
 
 def writing(warehouse, key, *statements, **options):
@@ -65,8 +65,8 @@ def writing(warehouse, key, *statements, **options):
 
 def refusal(result):
     (step,) = (each.step_key for each in result.all_events if each.is_step_failure)
-    message, said = failure(result, step)
-    assert not materialized(result)
+    message, said = get_step_failure(result, step)
+    assert not get_materialization_metadata(result)
     return said["comity/causes"][0]["code"], message
 
 
@@ -86,7 +86,7 @@ def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
     mended, runs = writing(warehouse, "listed/much", "insert into {s}.much (id) values (4)")
     assert (refusal(run(node, warehouse, mended))[0], runs) == ("column_not_permitted", [])
     warehouse.run(*cure(message))
-    said = materialized(run(node, warehouse, mended))["listed/much"]
+    said = get_materialization_metadata(run(node, warehouse, mended))["listed/much"]
     assert said["comity/enforcement"] == "checked"
     assert "comity/columns_withheld" not in said
     version = node.version("listed/much")
@@ -113,7 +113,7 @@ def test_a_withheld_name_counts_at_any_depth(node, duck, folder, columns, more, 
     made = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
     asset, _ = writing(duck, f"{folder}/parts", made, *more, deps=["patients"])
     result = run(node, duck, patients, asset)
-    assert f"{column!r} in " in failure(result, f"{folder}__parts")[0]
+    assert f"{column!r} in " in get_step_failure(result, f"{folder}__parts")[0]
 
 
 def test_an_aggregate_passes_and_the_table_of_another_asset_is_no_child(node, warehouse):
@@ -138,7 +138,7 @@ def test_a_view_is_refused_for_its_columns_even_without_rows(node, warehouse):
     assert node.version("listed/seen")["rows"] == 3
 
 
-@pytest.mark.parametrize("dialect", in_engines("postgresql"))
+@pytest.mark.parametrize("dialect", parametrize_engines("postgresql"))
 def test_rows_that_comity_may_not_see_do_not_pass_for_empty(node, dialect):
     owner = with_patients(dialect)
     owner.run(
@@ -206,7 +206,7 @@ def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node
             with connect() as connection:
                 connection.execute("create table if not exists plain as select 1 as id")
 
-        return materialize(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
+        return materialize_governed(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
 
     message = refusal(made("listed"))[1]
     assert "Cannot start materializing" in message
@@ -264,7 +264,10 @@ def test_any_shape_of_definition_is_checked(node, duck, shape):
     assert refusal(run(node, duck, shapes(given)[shape]))[0] == "column_not_permitted"
     duck.run("drop table {s}.shape")
     given.selected = "id"
-    assert materialized(run(node, duck, shapes(given)[shape]))["listed/shape"]["comity/content"] == "bound"
+    assert (
+        get_materialization_metadata(run(node, duck, shapes(given)[shape]))["listed/shape"]["comity/content"]
+        == "bound"
+    )
 
 
 SCRIPT = """
@@ -294,9 +297,11 @@ def test_a_process_of_pipes_writes_into_the_file_of_a_duckdb_resource(node, tmp_
 
         resources = {"pipes": dg.PipesSubprocessClient(), "warehouse": DuckDBResource(database=file)}
         data = {"*": comity.Table("{name}", "warehouse")}
-        return materialize(node, [asset, counted], resources=resources, data=data)
+        return materialize_governed(node, [asset, counted], resources=resources, data=data)
 
-    assert {each["comity/enforcement"] for each in materialized(piped("null")).values()} == {"checked"}
+    assert {each["comity/enforcement"] for each in get_materialization_metadata(piped("null")).values()} == {
+        "checked"
+    }
     assert refusal(piped("'ada@mail.example'"))[0] == "column_not_permitted"
 
 

@@ -8,12 +8,12 @@ from typing import Any
 import duckdb
 import pytest
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import govern
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export, Purpose
-from dagster_runs import materialized, run_beside
-from dbt_locations import definitions, fork_dbt, write_project
-from world import policy_body
+from dagster_runs import get_materialization_metadata, materialize_in_thread
+from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
+from memory_coalition import build_policy_body
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -67,9 +67,9 @@ FILES = {
 async def test_no_name_reaches_an_outgoing_table(
     tmp_path: Path, place: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fork_dbt(monkeypatch)
+    use_forked_dbt(monkeypatch)
     folder = tmp_path / "study"
-    policy = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
+    policy = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
     def columns(table: str) -> list[str]:
         with duckdb.connect(folder / "study.duckdb") as database:
@@ -77,15 +77,17 @@ async def test_no_name_reaches_an_outgoing_table(
             assert "ada" not in str(found.fetchall()).lower(), table
             return found.columns
 
-    async with solo(place, policy=policy) as house:
+    async with run_solo_node(place, policy=policy) as house:
 
         async def run(files: dict[str, str], *selection: str) -> Any:
             manifest = write_project(folder, files)
             # dagster-dbt reads each path only once.
-            defs = definitions(manifest.rename(manifest.with_stem(f"manifest-{len(selection)}")))
+            defs = build_dbt_definitions(manifest.rename(manifest.with_stem(f"manifest-{len(selection)}")))
             govern(defs, home=str(house.home.path), purpose="care", wait_max_s=20.0)
             chosen = {"selection": selection} if selection else {}
-            return materialized(await run_beside(list(defs.assets or ()), resources=defs.resources, **chosen))
+            return get_materialization_metadata(
+                await materialize_in_thread(list(defs.assets or ()), resources=defs.resources, **chosen)
+            )
 
         folder.mkdir()
         with duckdb.connect(folder / "study.duckdb") as database:

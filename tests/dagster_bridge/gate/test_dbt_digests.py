@@ -9,9 +9,9 @@ import pytest
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
-from dagster_runs import failure, materialized
-from dbt_locations import definitions, fork_dbt, write_project
-from warehouse_clinic import materialize, running_clinic
+from dagster_runs import get_materialization_metadata, get_step_failure
+from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
+from warehouse_clinic import materialize_governed, run_warehouse_clinic
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -36,8 +36,8 @@ def total(many: pd.DataFrame, allowed: pd.DataFrame) -> pd.DataFrame:
 
 
 def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fork_dbt(monkeypatch)
-    defs, database = definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")
+    use_forked_dbt(monkeypatch)
+    defs, database = build_dbt_definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")
     unhashed = {
         name: comity.Table(name.replace("/", "."), lambda: duckdb.connect(database), digest=False)
         for name in ("large/allowed", "own/denied")
@@ -47,19 +47,21 @@ def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: py
         "resources": {**defs.resources, "io_manager": DuckDBPandasIOManager(database=database)},
         "data": unhashed,
     }
-    with running_clinic() as node:
-        result = materialize(node, assets, select=["own/many", "large/allowed", "own/denied"], **given)
-        assert "Set `unbound = true`" in failure(result, "study")[0]
-        made = materialized(result)
+    with run_warehouse_clinic() as node:
+        result = materialize_governed(
+            node, assets, select=["own/many", "large/allowed", "own/denied"], **given
+        )
+        assert "Set `unbound = true`" in get_step_failure(result, "study")[0]
+        made = get_materialization_metadata(result)
         assert made.keys() == {"own/many", "large/allowed"}
         assert made["large/allowed"]["comity/content"] == "not bound"
 
-        read = materialized(materialize(node, assets, select=["own/total"], **given))["own/total"][
-            "comity/inputs"
-        ]
+        read = get_materialization_metadata(
+            materialize_governed(node, assets, select=["own/total"], **given)
+        )["own/total"]["comity/inputs"]
         assert made["own/many"]["comity/record"] in [each["actuation"] for each in read]
         with duckdb.connect(database) as connection:
             assert connection.execute("from own.total").fetchall() == [(1_000_002,)]
             connection.execute("update own.many set n = 7 where rowid = 5")
-        result = materialize(node, assets, select=["own/total"], **given)
-        assert failure(result, "own__total")[1]["comity/causes"][0]["code"] == "content_changed"
+        result = materialize_governed(node, assets, select=["own/total"], **given)
+        assert get_step_failure(result, "own__total")[1]["comity/causes"][0]["code"] == "content_changed"

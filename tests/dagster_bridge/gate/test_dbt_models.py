@@ -11,13 +11,13 @@ import pytest
 import trio
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import govern
 from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.steps.engines.restricting import build_withheld_report
-from dagster_runs import failure, materialize, materialized, run_beside
-from dbt_locations import definitions, fork_dbt, write_project
-from fake_node import FakeNode, execute, restricted
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize, materialize_in_thread
+from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
+from fake_node import FakeNode, decide_execute, make_restrict_decider
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -59,7 +59,7 @@ def manifest(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def dbt(monkeypatch: pytest.MonkeyPatch) -> None:
-    fork_dbt(monkeypatch)
+    use_forked_dbt(monkeypatch)
 
 
 def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
@@ -77,21 +77,21 @@ async def test_models_are_decided_and_recorded_one_by_one(
     manifest: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     database = str(manifest.parents[1] / "study.duckdb")
-    defs = definitions(manifest)
+    defs = build_dbt_definitions(manifest)
     assets = [*(defs.assets or ()), codes, summary]
     resources = {
         **(defs.resources or {}),
         "io_manager": DuckDBPandasIOManager(database=database, schema="main"),
     }
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         govern(
             dg.Definitions(assets=assets, resources=resources),
             home=str(house.home.path),
             purpose="survival_study",
             wait_max_s=20.0,
         )
-        result = await run_beside(assets, resources=resources)
-        made = materialized(result)
+        result = await materialize_in_thread(assets, resources=resources)
+        made = get_materialization_metadata(result)
         assert " ".join(sorted(made)) == "patients plain/coded plain/codes plain/summary released survival"
 
         # Refused models, and those that are made from them, are left out, and the run's log says why.
@@ -109,12 +109,12 @@ async def test_models_are_decided_and_recorded_one_by_one(
         assert made["released"]["comity/rows_withheld"] == 4
 
         # Each record names the versions that the same run of dbt made it from, and the tests that it passed.
-        lineage = json.dumps(await house.ask(lambda client: client.get_lineage("survival"), "reader"))
+        lineage = json.dumps(await house.call_api(lambda client: client.get_lineage("survival"), "reader"))
         assert made["released"]["comity/record"] in lineage
         assert made["patients"]["comity/record"] in lineage
 
         # A model reads a table of a Python asset.
-        lineage = json.dumps(await house.ask(lambda client: client.get_lineage("plain/coded"), "reader"))
+        lineage = json.dumps(await house.call_api(lambda client: client.get_lineage("plain/coded"), "reader"))
         assert made["plain/codes"]["comity/record"] in lineage
 
         # A Python asset reads a model through its IO manager, and only as dbt made it.
@@ -126,10 +126,10 @@ async def test_models_are_decided_and_recorded_one_by_one(
             ).fetchone()
             assert view is not None
             connection.execute("create or replace view survival as select 1 as status, 9 as n")
-        result = await run_beside(
+        result = await materialize_in_thread(
             assets, selection=dg.AssetSelection.assets(["plain", "summary"]), resources=resources
         )
-        assert "survival" in failure(result, "plain__summary")[0]
+        assert "survival" in get_step_failure(result, "plain__summary")[0]
 
 
 @pytest.mark.slow
@@ -138,15 +138,17 @@ async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path
     said["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}
     changed = manifest.with_name("subjects.json")
     changed.write_text(json.dumps(said))
-    defs = definitions(changed)
-    async with solo(place) as house:
+    defs = build_dbt_definitions(changed)
+    async with run_solo_node(place) as house:
         govern(defs, home=str(house.home.path), purpose="survival_study", wait_max_s=20.0)
-        result = await run_beside(defs.assets, resources=defs.resources, selection=["patients", "released"])
-    assert "released declares a subject column" in failure(result, "study")[0]
-    assert not materialized(result)
+        result = await materialize_in_thread(
+            defs.assets, resources=defs.resources, selection=["patients", "released"]
+        )
+    assert "released declares a subject column" in get_step_failure(result, "study")[0]
+    assert not get_materialization_metadata(result)
 
 
-@pytest.mark.parametrize("answer", [execute, restricted(["time"])])
+@pytest.mark.parametrize("answer", [decide_execute, make_restrict_decider(["time"])])
 def test_a_model_that_another_program_has_built_has_to_be_permitted_whole(
     node: FakeNode, answer: Any
 ) -> None:
@@ -160,12 +162,12 @@ def test_a_model_that_another_program_has_built_has_to_be_permitted_whole(
 
     node.decisions["dbt_cloud"] = answer
     result = materialize(node, dbt_cloud)
-    made = materialized(result)
-    if answer is execute:
+    made = get_materialization_metadata(result)
+    if answer is decide_execute:
         assert made["released"]["comity/content"] == "not bound"
         # Each model names only the sources that it reads itself.
         assert made["released"]["comity/inputs_not_bound"] == ["patients"]
         assert "comity/inputs_not_bound" not in made["survival"]
     else:
-        assert "The permit allows only part of" in failure(result, "dbt_cloud")[0]
+        assert "The permit allows only part of" in get_step_failure(result, "dbt_cloud")[0]
         assert not made

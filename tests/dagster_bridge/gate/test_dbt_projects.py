@@ -13,12 +13,12 @@ import pytest
 import trio
 from dagster_dbt import DbtCliResource, dbt_assets
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import govern
 from comity.steps.evidence.sources_for_review import find_asset_sources
-from dagster_runs import materialized, run_beside
-from dbt_locations import DBT, fork_dbt, write_project
-from postgresql import postgresql
+from dagster_runs import get_materialization_metadata, materialize_in_thread
+from dbt_locations import DBT, use_forked_dbt, write_project
+from postgresql_server import run_postgresql
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -40,8 +40,8 @@ FILES = {
 async def test_partitions_on_postgresql_are_made_from_the_seeds_of_another_step(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fork_dbt(monkeypatch)
-    with postgresql("UTC") as url:
+    use_forked_dbt(monkeypatch)
+    with run_postgresql("UTC") as url:
         host = url.partition("host=")[2]
         target = "\n      ".join(
             f"{name}: {value}"
@@ -72,31 +72,31 @@ async def test_partitions_on_postgresql_are_made_from_the_seeds_of_another_step(
 
         assets = [seeds, models]
         resources = {"dbt": DbtCliResource(project_dir=str(manifest.parents[1]), dbt_executable=DBT)}
-        async with solo(place) as house:
+        async with run_solo_node(place) as house:
             govern(
                 dg.Definitions(assets=assets, resources=resources),
                 home=str(house.home.path),
                 purpose="survival_study",
                 wait_max_s=20.0,
             )
-            result = await run_beside(assets, resources=resources, partition_key="mon")
-            made = materialized(result)
+            result = await materialize_in_thread(assets, resources=resources, partition_key="mon")
+            made = get_materialization_metadata(result)
             assert " ".join(sorted(made)) == "patients plain/growing[mon] released[mon]"
             lineage = json.dumps(
-                await house.ask(lambda client: client.get_lineage("released", "mon"), "reader")
+                await house.call_api(lambda client: client.get_lineage("released", "mon"), "reader")
             )
             assert made["patients"]["comity/record"] in lineage
             (checked,) = result.get_asset_check_evaluations()
             assert checked.passed
 
             # A run of one model adds to its table, and leaves the others alone.
-            again = await run_beside(
+            again = await materialize_in_thread(
                 assets,
                 selection=dg.AssetSelection.assets(["plain", "growing"]),
                 resources=resources,
                 partition_key="mon",
             )
-            assert " ".join(materialized(again)) == "plain/growing[mon]"
+            assert " ".join(get_materialization_metadata(again)) == "plain/growing[mon]"
         connection = psycopg2.connect(host=host, user="comity", dbname="postgres")
         with connection, connection.cursor() as cursor:
             cursor.execute("select day, count(*) from main_plain.growing group by day order by day")
@@ -133,11 +133,11 @@ root_module = "study"
 async def test_the_component_of_dagster_dbt_is_governed(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fork_dbt(monkeypatch)
+    use_forked_dbt(monkeypatch)
     monkeypatch.setenv("PATH", str(Path(DBT).parent), prepend=os.pathsep)
     monkeypatch.syspath_prepend(str(tmp_path))
     write_project(tmp_path / "shop", FILES)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         for name, text in COMPONENT.items():
             path = tmp_path / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -145,10 +145,12 @@ async def test_the_component_of_dagster_dbt_is_governed(
         defs = importlib.import_module("study.definitions").defs()
         job = defs.resolve_implicit_global_asset_job_def()
         result = await trio.to_thread.run_sync(job.execute_in_process)
-        assert " ".join(sorted(materialized(result))) == "patients plain/growing released"
+        assert " ".join(sorted(get_materialization_metadata(result))) == "patients plain/growing released"
         # A reviewer gets the digest of each model from the files alone.
-        (made, *_) = (await house.ask(lambda client: client.get_lineage("released"), "reader"))["actuations"]
-        asked = await house.ask(lambda client: client.get_intent(made["intent"]), "reader")
+        (made, *_) = (await house.call_api(lambda client: client.get_lineage("released"), "reader"))[
+            "actuations"
+        ]
+        asked = await house.call_api(lambda client: client.get_intent(made["intent"]), "reader")
         for group in asked["body"]["classes"]:
             (found,) = find_asset_sources(tmp_path, [group["asset"].partition("/")[2]])
             assert found.digest.hex() == group["source"]

@@ -5,9 +5,9 @@ import pandas as pd
 import pytest
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
-from dagster_runs import failure, materialized
-from dbt_locations import definitions, fork_dbt, write_project
-from warehouse_clinic import materialize, running_clinic
+from dagster_runs import get_materialization_metadata, get_step_failure
+from dbt_locations import build_dbt_definitions, use_forked_dbt, write_project
+from warehouse_clinic import materialize_governed, run_warehouse_clinic
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -34,19 +34,24 @@ def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch
             **defs.resources,
             "io_manager": DuckDBPandasIOManager(database=str(tmp_path / "study.duckdb")),
         }
-        return materialize(node, [*defs.assets, total], select=select, resources=resources, **options)
+        return materialize_governed(
+            node, [*defs.assets, total], select=select, resources=resources, **options
+        )
 
     def copied(size: pd.DataFrame) -> pd.DataFrame:
         return size
 
-    fork_dbt(monkeypatch)
-    defs = definitions(manifest := write_project(tmp_path, FILES))
-    with running_clinic() as node:
+    use_forked_dbt(monkeypatch)
+    defs = build_dbt_definitions(manifest := write_project(tmp_path, FILES))
+    with run_warehouse_clinic() as node:
         assert run("base", "near", "far", "size").success
         assert run("mart").success
-        assert "this step rematerializes its source own/base" in failure(run("base", "mart"), "study")[0]
-        base = materialized(run("base"))["own/base"]["comity/record"]
-        text, metadata = failure(run("mart"), "study")
+        assert (
+            "this step rematerializes its source own/base"
+            in get_step_failure(run("base", "mart"), "study")[0]
+        )
+        base = get_materialization_metadata(run("base"))["own/base"]["comity/record"]
+        text, metadata = get_step_failure(run("mart"), "study")
         assert "own/far is a view" in text
         assert "own/base has changed since the view was recorded" in text
         assert metadata["comity/causes"][0]["code"] == "content_changed"
@@ -57,5 +62,5 @@ def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch
             version["actuation"] for version in node.reader().get_lineage("own/mart")["actuations"]
         }
         assert run("base").success
-        defs = definitions(manifest)
+        defs = build_dbt_definitions(manifest)
         assert run("mart", unbound_reads="allow").success

@@ -10,15 +10,15 @@ import duckdb
 import pytest
 from dagster_dlt import DagsterDltResource, dlt_assets
 
-from dagster_runs import failure, materialized
-from studies import policy
-from warehouse_clinic import RULES, materialize, running_clinic
-from warehouses import Warehouse, warehouse_of
+from dagster_runs import get_materialization_metadata, get_step_failure
+from study_coalitions import build_policy_toml
+from warehouse_clinic import RULES, materialize_governed, run_warehouse_clinic
+from warehouses import Warehouse, create_warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("postgresql")]
 
 CLASSED = 'released\ncolumn_classes = { identifier = ["author__login"] }'
-POLICY = policy(
+POLICY = build_policy_toml(
     {
         "*/own/**": "internal",
         "*/dlt_desk_tickets": CLASSED,
@@ -29,7 +29,7 @@ POLICY = policy(
 
 @pytest.fixture(scope="module")
 def node():
-    with running_clinic(POLICY, RULES) as member:
+    with run_warehouse_clinic(POLICY, RULES) as member:
         yield member
 
 
@@ -62,7 +62,7 @@ def store(dialect, folder):
         return Warehouse(dialect, lambda: closing(duckdb.connect(file)), "loaded"), dlt.destinations.duckdb(
             file
         )
-    warehouse = warehouse_of(dialect)
+    warehouse = create_warehouse(dialect)
     with warehouse.connection() as connection:
         folder = connection.info.host
     # The server listens on a Unix socket alone, and asks for no password.
@@ -82,18 +82,18 @@ def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
     warehouse, destination = store(dialect, tmp_path)
     tables = {f"dlt_desk_{name}": warehouse.table(name) for name in ("tickets", "ideas")}
     assets = partial(loading, destination, warehouse.schema, tmp_path, disposition)
-    run = partial(materialize, node, resources={"loader": DagsterDltResource()}, data=tables)
+    run = partial(materialize_governed, node, resources={"loader": DagsterDltResource()}, data=tables)
 
-    message, _ = failure(run([assets(has_logins=True)]), "desk")
+    message, _ = get_step_failure(run([assets(has_logins=True)]), "desk")
     assert "The function ran, but" in message
     assert re.search(r"'author__login' in \S+__comments\"", message)
     assert ("_staging" in message) == (disposition == "merge")
     # The error names the first table, and the run's log the other one.
     for _ in tables:
-        message, _ = failure(run([assets(has_logins=False)]), "desk")
+        message, _ = get_step_failure(run([assets(has_logins=False)]), "desk")
         assert "Cannot start materializing" in message
         warehouse.run(*message.partition("clear these columns with: ")[2].partition("\n")[0].split("; "))
-    assert set(materialized(run([assets(has_logins=False)]))) == set(tables)
+    assert set(get_materialization_metadata(run([assets(has_logins=False)]))) == set(tables)
 
     version = node.version("dlt_desk_tickets")
     assert {"id", "votes__v_text", "author__team", "comments__text", "_dlt_id"} <= set(version["columns"])
@@ -105,10 +105,10 @@ def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
         pass
 
     every = [assets(has_logins=False), reader]
-    assert set(materialized(run(every, select=["dlt_desk_tickets", "own/reader"]))) == {
+    assert set(get_materialization_metadata(run(every, select=["dlt_desk_tickets", "own/reader"]))) == {
         "dlt_desk_tickets",
         "own/reader",
     }
     warehouse.run("update {s}.tickets__comments set text = 'Changed.'")
-    _, said = failure(run(every, select=["own/reader"]), "own__reader")
+    _, said = get_step_failure(run(every, select=["own/reader"]), "own__reader")
     assert said["comity/causes"][0]["code"] == "content_changed"

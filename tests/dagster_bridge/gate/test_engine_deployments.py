@@ -11,12 +11,12 @@ import pytest
 
 import comity
 from comity.dagster_bridge import govern
-from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
-from houses import short_folder
-from local_nodes import processes
-from studies import BASE, INSTITUTE, NORTH, eventually, policy, studies
-from warehouse_clinic import PATIENTS, POLICY, RULES, materialize, running_clinic
-from warehouses import warehouse_of
+from dagster_runs import NO_COMPUTE_LOGS, get_materialization_metadata, get_step_failure
+from in_process_nodes import create_short_temp_dir
+from local_nodes import find_local_node_pids
+from study_coalitions import BASE, INSTITUTE, NORTH, build_policy_toml, run_study_harness, wait_until_truthy
+from warehouse_clinic import PATIENTS, POLICY, RULES, materialize_governed, run_warehouse_clinic
+from warehouses import create_warehouse
 
 pytestmark = pytest.mark.slow
 PROJECT = """
@@ -56,7 +56,7 @@ def defs():
 
 @pytest.fixture
 def warehouse():
-    return warehouse_of("duckdb")
+    return create_warehouse("duckdb")
 
 
 def assets_in(warehouse):
@@ -74,12 +74,17 @@ def assets_in(warehouse):
 
 
 def test_a_partner_verifies_the_table_until_it_is_invalidated(warehouse):
-    with studies() as here:
+    with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
-        here.found("home", [north], POLICY, RULES)
-        here.found("study", [north, institute], policy({"*/out/**": "released", "*/pooled": "pooled"}))
-        assert materialize(north, assets_in(warehouse)).success
-        assert north.version("out/export", "study")["digest"] == north.version("out/export", "home")["digest"]
+        here.create_coalition("home", [north], POLICY, RULES)
+        here.create_coalition(
+            "study", [north, institute], build_policy_toml({"*/out/**": "released", "*/pooled": "pooled"})
+        )
+        assert materialize_governed(north, assets_in(warehouse)).success
+        assert (
+            north.get_latest_version("out/export", "study")["digest"]
+            == north.get_latest_version("out/export", "home")["digest"]
+        )
 
         def pool():
             theirs = {"comity/asset": f"{NORTH}/out/export", "comity/data": warehouse.table("export")}
@@ -89,36 +94,38 @@ def test_a_partner_verifies_the_table_until_it_is_invalidated(warehouse):
             def pooled() -> comity.Query:
                 return warehouse.query("from {s}.export")
 
-            return materialize(institute, [copy, pooled], wait_max_s=2.0)
+            return materialize_governed(institute, [copy, pooled], wait_max_s=2.0)
 
-        said = eventually(lambda: materialized(pool()))["pooled"]
+        said = wait_until_truthy(lambda: get_materialization_metadata(pool()))["pooled"]
         assert [each["asset"] for each in said["comity/inputs"]] == [f"{NORTH}/out/export"]
         warehouse.run("update {s}.export set days = days + 1")
-        assert failure(pool(), "pooled")[1]["comity/causes"][0]["code"] == "content_changed"
+        assert get_step_failure(pool(), "pooled")[1]["comity/causes"][0]["code"] == "content_changed"
         warehouse.run("update {s}.export set days = days - 1")
         north.comity(
             "verification", "publish", "patients", "--failed", "--check", "wrong", "--coalition", "home"
         )
-        assert not materialize(north, assets_in(warehouse), select=["out/export"], wait_max_s=0.0).success
+        assert not materialize_governed(
+            north, assets_in(warehouse), select=["out/export"], wait_max_s=0.0
+        ).success
         assert len(warehouse.rows("export")) == 3
 
 
 def test_audit_mode_withholds_nothing(warehouse):
-    with running_clinic() as node:
+    with run_warehouse_clinic() as node:
         node.comity("observe", "start", "*/**")
-        assert materialize(node, assets_in(warehouse)).success
+        assert materialize_governed(node, assets_in(warehouse)).success
     assert "email" in warehouse.columns("export")
 
 
 def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
     warehouse.run(PATIENTS)
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         monkeypatch.delenv("COMITY_HOME", raising=False)
         for name, value in {"COMITY_LOCAL": "1", "HOME": place, "XDG_STATE_HOME": place / "state"}.items():
             monkeypatch.setenv(name, str(value))
         (rules := place / "project" / "comity").mkdir(parents=True)
         monkeypatch.chdir(rules.parent)
-        (rules / "policy.toml").write_text(policy({"*/out/**": "released"}))
+        (rules / "policy.toml").write_text(build_policy_toml({"*/out/**": "released"}))
         (rules / "policy.cedar").write_text(BASE)
         keys = (["out", "export"], ["free"])
         assets = [dg.asset(key=key)(lambda: warehouse.query("from {s}.patients")) for key in keys]
@@ -128,10 +135,10 @@ def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
             )
             result = defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
         finally:
-            for pid in processes(place):
+            for pid in find_local_node_pids(place):
                 os.kill(pid, signal.SIGKILL)
     for name in ("out__export", "free"):
-        assert failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
+        assert get_step_failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
     assert warehouse.run("show tables from {s}") == [("patients",)]
 
 
@@ -139,7 +146,7 @@ def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
 def test_the_process_of_a_query_that_only_loses_columns_needs_no_pandas(tmp_path):
     (tmp_path / "definitions.py").write_text(PROJECT)
     (tmp_path / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    with running_clinic() as node:
+    with run_warehouse_clinic() as node:
         variables = {
             "DAGSTER_HOME": str(tmp_path),
             "COMITY_HOME": str(node.home),
@@ -160,5 +167,5 @@ def test_the_process_of_a_query_that_only_loses_columns_needs_no_pandas(tmp_path
             words, cwd=tmp_path, env=os.environ | variables, capture_output=True, check=False
         )
         assert done.returncode == 0, done.stderr.decode()
-        assert node.version("listed/export")["columns"] == ["id", "ward", "days"]
+        assert node.get_latest_version("listed/export")["columns"] == ["id", "ward", "days"]
     assert not {"pandas", "pyarrow"} & set(json.loads((tmp_path / "modules.json").read_text()))

@@ -4,20 +4,20 @@ import dagster as dg
 import pytest
 
 import comity
-from dagster_runs import failure, materialized
-from warehouse_clinic import PATIENTS, materialize, running_clinic, step
-from warehouses import in_engines, warehouse_of
+from dagster_runs import get_materialization_metadata, get_step_failure
+from warehouse_clinic import PATIENTS, materialize_governed, open_step, run_warehouse_clinic
+from warehouses import create_warehouse, parametrize_engines
 
 
 @pytest.fixture(scope="module")
 def node():
-    with running_clinic() as member:
+    with run_warehouse_clinic() as member:
         yield member
 
 
-@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+@pytest.fixture(params=parametrize_engines("duckdb", "postgresql"))
 def warehouse(request):
-    return warehouse_of(request.param)
+    return create_warehouse(request.param)
 
 
 def patients_in(warehouse):
@@ -40,7 +40,7 @@ def queried(warehouse, key, sql="select * from {s}.patients"):
 
 def run(node, warehouse, *assets, **options):
     resources = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection)}
-    return materialize(node, [patients_in(warehouse), *assets], resources=resources, **options)
+    return materialize_governed(node, [patients_in(warehouse), *assets], resources=resources, **options)
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_a_query_is_restricted_in_its_engine(node, warehouse):
         assert warehouse.rows("export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
         assert {cell[:2] for row in warehouse.rows("pseudonyms") for cell in row[:2]} == {"p_"}
         assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
-    said = materialized(result)
+    said = get_materialization_metadata(result)
     assert said["out/export"]["comity/columns_withheld"] == ["email"]
     assert said["own/groups"]["comity/rows_withheld"] == 1
     assert node.version("out/export")["columns"] == ["id", "ward", "days"]
@@ -65,14 +65,14 @@ def test_a_changed_input_is_refused_before_the_step(node, warehouse):
     assert run(node, warehouse).success
     warehouse.run("update {s}.patients set days = 4 where id = 1")
     result = run(node, warehouse, queried(warehouse, "out/export"), select=["out/export"])
-    assert failure(result, "out__export")[1]["comity/causes"][0]["code"] == "content_changed"
+    assert get_step_failure(result, "out__export")[1]["comity/causes"][0]["code"] == "content_changed"
 
 
 def test_a_block_hands_over_a_query(node, warehouse):
     patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
-    with step(node, outputs=[patients]):
+    with open_step(node, outputs=[patients]):
         warehouse.run(PATIENTS)
-    with step(
+    with open_step(
         node, inputs=[patients], outputs=[comity.Asset("out/export", table=warehouse.table("export"))]
     ) as block:
         assert len(block.read("patients")) == 3

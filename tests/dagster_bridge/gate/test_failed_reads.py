@@ -11,11 +11,11 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import govern
-from command_line import comity
-from dagster_runs import materialized
-from world import COLUMNS
+from command_line import run_comity
+from dagster_runs import get_materialization_metadata
+from memory_coalition import COLUMNS
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -41,12 +41,12 @@ def broken(patients: pd.DataFrame) -> pd.DataFrame:
 
 
 async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         parts: list[Any] = [patients, released, mean, broken]
         govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study")
         run = functools.partial(dg.materialize, parts, raise_on_error=False)
         result = await trio.to_thread.run_sync(run)
-        assert set(materialized(result)) == {"patients", "released"}
+        assert set(get_materialization_metadata(result)) == {"patients", "released"}
         errors = {each.step_key: each.step_failure_data.error for each in result.get_step_failure_events()}
         said = errors["plain__mean"].cause.message
         assert said.startswith("KeyError: ")
@@ -56,7 +56,7 @@ async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(p
         # Nothing was withheld from the input of this step.
         assert "Comity" not in errors["plain__broken"].cause.message
 
-        why = functools.partial(comity, "why", result.run_id, "--home", house.home.path)
+        why = functools.partial(run_comity, "why", result.run_id, "--home", house.home.path)
         text = (await trio.to_thread.run_sync(why)).output
         assert "plain/mean failed after it was permitted: " in text
         assert "Failed in your code location at " in text

@@ -22,9 +22,9 @@ from comity.dagster_bridge import GovernedFilesIOManager, adoption, govern
 from comity.dagster_bridge.introspection import lake_managers
 from comity.node.client import NodeClient, NodeUnreachableError
 from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE
-from dagster_runs import failure, materialized
-from lake_clinic import Stored, asset_in, running_lake_clinic, visits
-from warehouse_clinic import CODE, materialize, step
+from dagster_runs import get_materialization_metadata, get_step_failure
+from lake_clinic import LakeTable, build_visits_table, make_unique_asset_name, run_lake_clinic
+from warehouse_clinic import CODE, materialize_governed, open_step
 
 pytestmark = [
     pytest.mark.slow,
@@ -59,7 +59,7 @@ IN_KIND = {
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+    with run_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
         yield member
 
 
@@ -68,9 +68,9 @@ class Project:
 
     def __init__(self, node, folder, manager, rules):
         self.node, (made, self.kind) = node, MANAGERS[manager]
-        self.stored = stored = Stored(manager.partition("-")[0], folder, asset_in(rules))
+        self.stored = stored = LakeTable(manager.partition("-")[0], folder, make_unique_asset_name(rules))
         if stored.format == "iceberg":
-            stored.catalog()
+            stored.open_catalog()
             self.manager = made(
                 name="clinic", config=IcebergCatalogConfig(properties=stored.properties), namespace="lake"
             )
@@ -97,12 +97,16 @@ class Project:
 
     def run(self, assets, **options):
         self.has_run, resources = False, {"io_manager": self.manager, "memory": dg.InMemoryIOManager()}
-        return materialize(self.node, assets, resources=resources, **options)
+        return materialize_governed(self.node, assets, resources=resources, **options)
 
     def write(self, table, mode="overwrite", *, partition=None, purpose="study", **metadata):
         """Returns why the step has failed; empty if it has not."""
         self.result = self.run([self.asset(table, mode, **metadata)], partition=partition, purpose=purpose)
-        return "" if self.result.success else failure(self.result, self.stored.asset.replace("/", "__"))[0]
+        return (
+            ""
+            if self.result.success
+            else get_step_failure(self.result, self.stored.asset.replace("/", "__"))[0]
+        )
 
     def read(self, partition=None, **metadata):
         """Returns the ids that a reader gets, or why it is refused."""
@@ -112,14 +116,14 @@ class Project:
 
         reader.__annotations__["table"] = self.kind
         name, ins = (
-            asset_in("own/readers"),
+            make_unique_asset_name("own/readers"),
             {"table": dg.AssetIn(self.stored.asset.split("/"), metadata=metadata)},
         )
         made = dg.asset(
             key=name.split("/"), ins=ins, io_manager_key="memory", partitions_def=self.partitions
         )(reader)
         result = self.run([self.asset(), made], select=[name], partition=partition)
-        return sorted(self.got) if result.success else failure(result, name.replace("/", "__"))[0]
+        return sorted(self.got) if result.success else get_step_failure(result, name.replace("/", "__"))[0]
 
 
 @pytest.fixture
@@ -137,34 +141,39 @@ def by(*formats):
 @by("delta", "iceberg", "polars")
 def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(project):
     here = project("withheld")
-    here.stored.write(visits(1))
-    said = here.write(visits(2), "append")
+    here.stored.write(build_visits_table(1))
+    said = here.write(build_visits_table(2), "append")
     assert not here.has_run
     assert all(each in said for each in ("'email'", "no-addresses", "To rebuild", "overwrite"))
-    assert here.stored.column("email") == ["patient1@mail.example"]
+    assert here.stored.read_sorted_column("email") == ["patient1@mail.example"]
 
-    assert here.write(visits(2)) == ""
-    assert here.write(visits(3), "append") == ""
-    assert materialized(here.result)[here.stored.asset]["comity/columns_withheld"] == ["email"]
-    assert here.stored.column("email") == [None, None]
+    assert here.write(build_visits_table(2)) == ""
+    assert here.write(build_visits_table(3), "append") == ""
+    assert get_materialization_metadata(here.result)[here.stored.asset]["comity/columns_withheld"] == [
+        "email"
+    ]
+    assert here.stored.read_sorted_column("email") == [None, None]
     version = here.node.version(here.stored.asset)
     assert (version["rows"], version["columns"]) == (2, ["id", "ward", "days", "born", "out"])
     assert here.read() == [2, 3]
 
-    shutil.copy(*here.stored.files()[-2:])
+    shutil.copy(*here.stored.list_data_files()[-2:])
     assert "does not match the version that" in here.read()
 
 
 @by("delta", "polars")
 def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
     here = project("own/years")
-    here.stored.write(visits(1))
-    assert "stores column 'born' as date32[day]" in here.write(visits(2))
+    here.stored.write(build_visits_table(1))
+    assert "stores column 'born' as date32[day]" in here.write(build_visits_table(2))
     assert not here.has_run
     assert (
-        here.write(visits(2), overwrite_schema=True, delta_write_options={"schema_mode": "overwrite"}) == ""
+        here.write(
+            build_visits_table(2), overwrite_schema=True, delta_write_options={"schema_mode": "overwrite"}
+        )
+        == ""
     )
-    assert here.stored.column("born") == [1982]
+    assert here.stored.read_sorted_column("born") == [1982]
 
 
 @by("iceberg")
@@ -173,38 +182,47 @@ def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
         return here.write(table, "upsert", upsert_options={"join_cols": [key]})
 
     here = project("own/several")
-    here.stored.write(visits())
-    assert here.write(visits(1, 2, 3)) == ""
-    assert "masks the merge key 'email'" in upsert(here, visits(1, 2), "email")
+    here.stored.write(build_visits_table())
+    assert here.write(build_visits_table(1, 2, 3)) == ""
+    assert "masks the merge key 'email'" in upsert(here, build_visits_table(1, 2), "email")
     assert not here.has_run
-    assert "with min_group_rows" in upsert(here, visits(2, 3, ward="B"), "id")
-    assert upsert(here, visits(3, 4, ward="B"), "id") == ""
-    assert here.stored.column("ward") == ["A", "A", "B", "B"]
+    assert "with min_group_rows" in upsert(here, build_visits_table(2, 3, ward="B"), "id")
+    assert upsert(here, build_visits_table(3, 4, ward="B"), "id") == ""
+    assert here.stored.read_sorted_column("ward") == ["A", "A", "B", "B"]
 
     here = project("withheld")
-    here.stored.write(visits(1))
-    assert "withholds the merge key 'email'" in upsert(here, visits(1), "email")
-    assert "would keep existing rows" in here.write(visits(2), late={"write_mode": "append"})
-    assert here.stored.column("id") == [1]
-    assert (here.write(visits(1, 2)), upsert(here, visits(2, 3, ward="B"), "id")) == ("", "")
-    assert here.stored.column("ward") == ["A", "B", "B"]
+    here.stored.write(build_visits_table(1))
+    assert "withholds the merge key 'email'" in upsert(here, build_visits_table(1), "email")
+    assert "would keep existing rows" in here.write(build_visits_table(2), late={"write_mode": "append"})
+    assert here.stored.read_sorted_column("id") == [1]
+    assert (here.write(build_visits_table(1, 2)), upsert(here, build_visits_table(2, 3, ward="B"), "id")) == (
+        "",
+        "",
+    )
+    assert here.stored.read_sorted_column("ward") == ["A", "B", "B"]
 
 
 def test_a_step_warns_if_rows_of_subjects_are_counted(node, tmp_path, caplog):
-    with step(
-        node, outputs=[comity.Asset(name := asset_in("own/several"), store=tmp_path, subject="id")]
+    with open_step(
+        node,
+        outputs=[comity.Asset(name := make_unique_asset_name("own/several"), store=tmp_path, subject="id")],
     ) as block:
-        block.write(name, visits(1, 1))
+        block.write(name, build_visits_table(1, 1))
     assert "could consist of a single person. Add `distinct=id` to the rule." in caplog.text
 
 
 @by("iceberg")
 def test_each_append_has_enough_persons_and_a_merge_has_to_see_them(project):
     here = project("own/persons")
-    assert here.write(pa.concat_tables([visits(1, 1, 1), visits(2, 3, ward="B")])) == ""
-    assert here.write(pa.concat_tables([visits(4, 4), visits(5, 6, ward="C")]), "append") == ""
-    assert here.stored.column("ward") == ["B", "B", "C", "C"]
-    said = here.write(visits(2, 3), "upsert", upsert_options={"join_cols": ["id"]})
+    assert (
+        here.write(pa.concat_tables([build_visits_table(1, 1, 1), build_visits_table(2, 3, ward="B")])) == ""
+    )
+    assert (
+        here.write(pa.concat_tables([build_visits_table(4, 4), build_visits_table(5, 6, ward="C")]), "append")
+        == ""
+    )
+    assert here.stored.read_sorted_column("ward") == ["B", "B", "C", "C"]
+    said = here.write(build_visits_table(2, 3), "upsert", upsert_options={"join_cols": ["id"]})
     assert ("the permit masks column 'email'" in said, here.has_run) == (True, False)
 
 
@@ -218,18 +236,18 @@ def test_a_partition_has_its_own_record(project):
     else:
         keys = ["A", "B ü/%20"]
         here.partition_by("ward", dg.StaticPartitionsDefinition(keys))
-    assert here.write(visits(1), partition=keys[0]) == ""
-    assert here.write(visits(2, ward=keys[1]), partition=keys[1]) == ""
-    assert here.write(visits(2, ward=keys[1]), "append", partition=keys[1]) == ""
+    assert here.write(build_visits_table(1), partition=keys[0]) == ""
+    assert here.write(build_visits_table(2, ward=keys[1]), partition=keys[1]) == ""
+    assert here.write(build_visits_table(2, ward=keys[1]), "append", partition=keys[1]) == ""
     assert (here.read(keys[0]), here.read(keys[1])) == ([1], [2, 2])
-    assert here.stored.column("born") == [date(1981, 3, 12), date(1982, 3, 12), date(1982, 3, 12)]
+    assert here.stored.read_sorted_column("born") == [date(1981, 3, 12), date(1982, 3, 12), date(1982, 3, 12)]
 
 
 @by("polars")
 def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
     here = project("withheld")
-    here.stored.write(visits(1))
-    assert here.write(visits(2)) == ""
+    here.stored.write(build_visits_table(1))
+    assert here.write(build_visits_table(2)) == ""
     assert "does not match the version that" in here.read(version=0)
 
 
@@ -237,11 +255,11 @@ def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
 def test_a_table_that_changes_after_the_verification_is_not_handed_over(project):
     class Overtaken(PolarsDeltaIOManager):
         def load_input(self, context):
-            here.stored.write(visits(9))
+            here.stored.write(build_visits_table(9))
             return super().load_input(context)
 
     here = project("own/plain")
-    assert here.write(visits(1)) == ""
+    assert here.write(build_visits_table(1)) == ""
     here.manager = Overtaken(base_dir=here.manager.base_dir)
     assert "detected a change" in here.read()
 
@@ -257,27 +275,38 @@ def adopt(here, monkeypatch):
 def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkeypatch):
     here = project("own/several")
     stored = here.stored
-    stored.write(visits(1))
-    assert here.write(pa.concat_tables([visits(1, 2, 7, flagged=7), visits(5, ward="B")])) == ""
-    assert here.write(visits(6), "append") == ""
-    assert here.write(visits(13, 14), "append") == ""
-    assert (stored.column("id"), stored.column("days")) == ([1, 13, 14, 2], [10, 10, 20, 20])
-    assert (stored.column("born"), {each[:2] for each in stored.column("email")}) == ([None] * 4, {"p_"})
+    stored.write(build_visits_table(1))
+    assert (
+        here.write(
+            pa.concat_tables([build_visits_table(1, 2, 7, flagged=7), build_visits_table(5, ward="B")])
+        )
+        == ""
+    )
+    assert here.write(build_visits_table(6), "append") == ""
+    assert here.write(build_visits_table(13, 14), "append") == ""
+    assert (stored.read_sorted_column("id"), stored.read_sorted_column("days")) == (
+        [1, 13, 14, 2],
+        [10, 10, 20, 20],
+    )
+    assert (stored.read_sorted_column("born"), {each[:2] for each in stored.read_sorted_column("email")}) == (
+        [None] * 4,
+        {"p_"},
+    )
 
     stored.compact()
     assert "run `comity adopt`" in here.read()
     assert [each["content"] for each in adopt(here, monkeypatch)["adopted"]] == ["bound"]
     assert here.read() == [1, 2, 13, 14]
-    here.stored.write(visits(5))
+    here.stored.write(build_visits_table(5))
     assert "have not been replaced" in adopt(here, monkeypatch)["left_out"][0]["why"]
 
 
 @by("iceberg")
 def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, monkeypatch):
     here = project("withheld")
-    here.stored.write(visits(1))
-    here.stored.alter("email")
-    assert "rewrite the files" in here.write(visits(2), "append")
+    here.stored.write(build_visits_table(1))
+    here.stored.alter_column("email")
+    assert "rewrite the files" in here.write(build_visits_table(2), "append")
     assert "rewrite the files" in adopt(here, monkeypatch)["left_out"][0]["why"]
 
 
@@ -285,15 +314,15 @@ def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, 
 def test_rows_of_another_partition_get_no_record(project):
     here = project("withheld")
     here.partition_by("ward", dg.StaticPartitionsDefinition(["A", "B"]))
-    assert "outside this run's partitions" in here.write(visits(1), "append", partition="B")
-    assert not here.stored.files()
+    assert "outside this run's partitions" in here.write(build_visits_table(1), "append", partition="B")
+    assert not here.stored.list_data_files()
 
 
 @by("polars")
 def test_a_write_that_the_library_ignores_gets_no_record(project):
     here = project("own/plain")
-    assert not here.write(visits(1))
-    assert "The table has no new files" in here.write(visits(2), "ignore")
+    assert not here.write(build_visits_table(1))
+    assert "The table has no new files" in here.write(build_visits_table(2), "ignore")
 
 
 @pytest.mark.parametrize(
@@ -304,13 +333,13 @@ def test_a_write_that_the_library_ignores_gets_no_record(project):
 def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(project, kind):
     here = project("own/plain")
     here.kind = kind
-    assert not here.write(visits(1))
-    text = here.write(visits(2, 3), "ignore")
+    assert not here.write(build_visits_table(1))
+    text = here.write(build_visits_table(2, 3), "ignore")
     assert "The step wrote 2 rows" in text
     assert "The table has no new files" in text
-    assert not here.write(visits(), "append")
-    assert not here.write(visits(4), "append")
-    assert here.stored.column("id") == [1, 4]
+    assert not here.write(build_visits_table(), "append")
+    assert not here.write(build_visits_table(4), "append")
+    assert here.stored.read_sorted_column("id") == [1, 4]
 
 
 @by("delta")
@@ -319,14 +348,14 @@ def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(pr
 )
 def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, mode, lost_at, retries):
     here, actuate = project("own/plain"), NodeClient.record_materialization
-    names = {"lake": here.stored.asset, "file": asset_in("own/plain")}
+    names = {"lake": here.stored.asset, "file": make_unique_asset_name("own/plain")}
     outs = {
         "lake": dg.AssetOut(key=names["lake"].split("/"), metadata={"mode": mode}),
         "file": dg.AssetOut(key=names["file"].split("/"), io_manager_key="files"),
     }
 
     def both():
-        return IN_KIND[here.kind](visits(1)), visits(1).to_pandas()
+        return IN_KIND[here.kind](build_visits_table(1)), build_visits_table(1).to_pandas()
 
     both.__annotations__["return"] = tuple[here.kind, pd.DataFrame]
     assets = [dg.multi_asset(outs=outs, retry_policy=dg.RetryPolicy(max_retries=1))(both)]
@@ -339,10 +368,10 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
     monkeypatch.setattr(NodeClient, "record_materialization", lossy)
     files = GovernedFilesIOManager(base=str(here.stored.folder / "files"))
     resources = {"io_manager": here.manager, "files": files}
-    result = materialize(here.node, assets, resources=resources, wait_max_s=0.0)
+    result = materialize_governed(here.node, assets, resources=resources, wait_max_s=0.0)
     assert sum(event.is_step_restarted for event in result.all_events) == retries
-    assert retries or APPENDED_ROWS_NOTE in failure(result, "both")[0]
-    assert here.stored.column("id") == [1]
+    assert retries or APPENDED_ROWS_NOTE in get_step_failure(result, "both")[0]
+    assert here.stored.read_sorted_column("id") == [1]
 
 
 @by("delta")
@@ -353,7 +382,7 @@ def test_one_partition_of_a_run_may_stay_empty(project):
     }
     here = project("withheld")
     here.partition_by("born", dg.DailyPartitionsDefinition(start_date="1982-03-11", end_date="1982-03-14"))
-    assets, resources = [here.asset(visits(2), "append")], {"io_manager": here.manager}
+    assets, resources = [here.asset(build_visits_table(2), "append")], {"io_manager": here.manager}
     govern(dg.Definitions(assets, resources=resources), home=here.node.home, code_root=CODE, purpose="study")
     assert dg.materialize(assets, resources=resources, tags=tags).success
 
@@ -363,7 +392,7 @@ def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkey
     here = project("own/plain")
     with monkeypatch.context() as earlier:
         earlier.setattr(lake_managers, "_REBUILD_METADATA", {})
-        assert here.write(visits(1)) == ""
+        assert here.write(build_visits_table(1)) == ""
     assert here.read() == [1]
     assert adopt(here, monkeypatch)["known"] == 1
 
@@ -371,10 +400,10 @@ def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkey
 @by("delta", "iceberg")
 def test_a_list_that_no_row_can_show_survives_a_compaction_and_no_other_change(project, monkeypatch):
     here = project("own/hidden")
-    assert (here.write(visits(1, 2)), here.write(visits(3), "append")) == ("", "")
+    assert (here.write(build_visits_table(1, 2)), here.write(build_visits_table(3), "append")) == ("", "")
     here.stored.compact()
     assert adopt(here, monkeypatch)["adopted"]
-    assert here.write(visits(4), "append") == ""
-    table = here.stored.table()
+    assert here.write(build_visits_table(4), "append") == ""
+    table = here.stored.read_table()
     here.stored.write(table.set_column(0, "id", pa.array([1, 2, 3])), "overwrite")
     assert "cannot check whether the existing rows satisfy" in adopt(here, monkeypatch)["left_out"][0]["why"]

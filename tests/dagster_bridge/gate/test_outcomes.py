@@ -20,8 +20,17 @@ from comity.node.client.step_schemas import CodedReason, RefusalRequest, StepReq
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import measure_code
 from comity.steps.lifecycle.permit_requests import build_not_permitted_error
-from dagster_runs import failure, materialized
-from fake_node import FakeNode, Refusal, deferred, execute, fake_home, intent_of, refused, restricted
+from dagster_runs import get_materialization_metadata, get_step_failure
+from fake_node import (
+    FakeNode,
+    ScriptedApiError,
+    compute_fake_intent_id,
+    create_fake_node_directory,
+    decide_defer,
+    decide_execute,
+    decide_refuse,
+    make_restrict_decider,
+)
 
 pytestmark = pytest.mark.slow_file
 
@@ -39,7 +48,7 @@ def asset(name: str = "released") -> dg.AssetsDefinition:
 
 def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
     def answer(_form: object) -> NoReturn:
-        raise Refusal(status, *problem)
+        raise ScriptedApiError(status, *problem)
 
     return answer
 
@@ -53,9 +62,9 @@ def test_a_reason_without_a_sentence_names_its_rule() -> None:
 
 
 def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:
-    node.otherwise = refused
+    node.otherwise = decide_refuse
     result = materialize(node, asset())
-    text, metadata = failure(result, "released")
+    text, metadata = get_step_failure(result, "released")
     assert text.startswith("Comity: Step released was refused: the purpose is not allowed (intent 72656c")
     assert metadata["comity/outcome"] == "refuse"
     assert len(metadata["comity/intent"]) == 64
@@ -75,9 +84,9 @@ def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode
 
 @pytest.mark.quick
 def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
-    node.otherwise = deferred
+    node.otherwise = decide_defer
     result = materialize(node, asset())
-    text, metadata = failure(result, "released")
+    text, metadata = get_step_failure(result, "released")
     assert "waiting for an approval by health/dpo (intent 72656c65617365" in text
     assert "re-execute the run from the failed step in Dagster" in text
     assert "a run that rematerializes the inputs needs new approvals" in text
@@ -87,7 +96,7 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
 
 
 def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
-    node.decisions = {"released": [deferred, deferred, execute]}
+    node.decisions = {"released": [decide_defer, decide_defer, decide_execute]}
     result = materialize(node, asset(), wait_max_s=30.0)
     assert result.success
     waited = [where for where, _ in node.calls if where.startswith("/v1/steps/:")]
@@ -99,9 +108,9 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
 @pytest.mark.quick
 def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
     needs = [CodedReason("tier", {"at_least": 1}, message="a runtime with trust tier 1 or higher")]
-    node.otherwise = lambda form: replace(deferred(form), needs=needs)
+    node.otherwise = lambda form: replace(decide_defer(form), needs=needs)
     result = materialize(node, asset(), wait_max_s=30.0)
-    text, _ = failure(result, "released")
+    text, _ = get_step_failure(result, "released")
     assert re.search(r"deferred after \d s\. It is waiting for a runtime", text)
     assert [where for where, _ in node.calls if where.startswith("/v1/steps/:")] == []
 
@@ -124,14 +133,14 @@ class Clock:
 @pytest.mark.quick
 def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> None:
     def held(form: StepRequest) -> StepResponse:
-        return StepResponse(intent=intent_of(form), outcome="held")
+        return StepResponse(intent=compute_fake_intent_id(form), outcome="held")
 
     clock = Clock()
     made = asset()
     options = GateOptions(code=measure_code(Path(__file__).parent), home=node.home, wait_max_s=10.0)
     install_gate(made.op, Gate(options, pause=clock.pause, clock=clock))
     node.otherwise = held
-    text, metadata = failure(dg.materialize([made], raise_on_error=False), "released")
+    text, metadata = get_step_failure(dg.materialize([made], raise_on_error=False), "released")
     assert metadata["comity/outcome"] == "held"
     assert "waiting for a quorum of members to become reachable" in text
     assert clock.pauses == sorted(clock.pauses[:-1]) + clock.pauses[-1:]
@@ -148,12 +157,12 @@ def test_a_step_waits_an_hour_at_most(node: FakeNode, wait_max_s: float) -> None
 
 def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Path) -> None:
     result = materialize(FakeNode(home), asset())
-    text, metadata = failure(result, "released")
+    text, metadata = get_step_failure(result, "released")
     assert f"No Comity node is listening on {home}/node.sock" in text
     assert f"comity node start --home {home}" in metadata["comity/hint"]
     assert metadata["comity/outcome"] == "unavailable"
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
-    assert materialized(result) == {}
+    assert get_materialization_metadata(result) == {}
     # Dagster tries again as the retry policy says.
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 3
 
@@ -165,15 +174,15 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
 )
 def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: str) -> None:
     node.otherwise = raising(status, code, "something is wrong")
-    node.governs("elsewhere.example/**")
-    text, metadata = failure(materialize(node, asset()), "released")
+    node.set_governed_patterns("elsewhere.example/**")
+    text, metadata = get_step_failure(materialize(node, asset()), "released")
     assert "something is wrong" in text
     assert metadata["comity/causes"] == [{"code": code}]
 
 
 def test_a_home_without_a_token_says_which_file_is_missing(home: Path) -> None:
     (home / "tokens" / "bridge").unlink()
-    text, _ = failure(materialize(FakeNode(home), asset()), "released")
+    text, _ = get_step_failure(materialize(FakeNode(home), asset()), "released")
     assert f"Cannot read the token file {home}/tokens/bridge" in text
 
 
@@ -182,35 +191,35 @@ def test_no_home_at_all_says_what_to_set() -> None:
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0)
     result = dg.materialize([made], raise_on_error=False)
-    assert "Set COMITY_HOME" in failure(result, "released")[0]
+    assert "Set COMITY_HOME" in get_step_failure(result, "released")[0]
 
 
 def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0, unbound_writes="allow")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert dg.materialize([made]).success
 
 
 def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     expired = raising(409, "permit_expired", "the permit expired at 12:00")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     node.starts = [expired]
     assert materialize(node, asset()).success
     assert len(node.steps) == 2
     node.starts = [expired, expired]
-    text, metadata = failure(materialize(node, asset()), "released")
+    text, metadata = get_step_failure(materialize(node, asset()), "released")
     assert re.search(r"Cannot start materializing \S*released: the permit expired", text)
     assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
 def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> None:
     expired = raising(409, "permit_expired")
-    for changed in (restricted(["time"]), refused, deferred):
-        node.decisions = {"released": [execute, changed]}
+    for changed in (make_restrict_decider(["time"]), decide_refuse, decide_defer):
+        node.decisions = {"released": [decide_execute, changed]}
         node.starts = [expired]
-        text, metadata = failure(materialize(node, asset()), "released")
+        text, metadata = get_step_failure(materialize(node, asset()), "released")
         assert "the new decision is different" in text
         assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
@@ -224,29 +233,29 @@ def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_sti
 ) -> None:
     node.otherwise = raising(status, code, "Something is missing.", "Make it first.")
     result = materialize(node, asset())
-    text, metadata = failure(result, "released")
+    text, metadata = get_step_failure(result, "released")
     assert text == "Comity: Cannot request a permit for step released: Something is missing. Make it first."
     assert (metadata["comity/causes"][0]["code"], metadata["comity/outcome"]) == (code, outcome)
     assert sum(event.is_step_up_for_retry for event in result.all_events) == retries
-    assert [form.codes for form in node.said("/v1/refusals", RefusalRequest)] == [[code]]
+    assert [form.codes for form in node.list_requests("/v1/refusals", RefusalRequest)] == [[code]]
 
 
 @pytest.mark.parametrize("code", ["adverse_held", "permit_used"])
 def test_a_start_that_the_node_denies_ends_the_step(node: FakeNode, code: str) -> None:
-    node.otherwise = execute
+    node.otherwise = decide_execute
     node.starts = [raising(409, code, "not now")]
     result = materialize(node, asset())
-    _, metadata = failure(result, "released")
+    _, metadata = get_step_failure(result, "released")
     assert metadata["comity/causes"][0]["code"] == code
-    assert materialized(result) == {}
+    assert get_materialization_metadata(result) == {}
 
 
 def test_an_output_that_the_permit_does_not_list_is_refused(node: FakeNode) -> None:
     def nothing(form: StepRequest) -> StepResponse:
-        return StepResponse(intent=intent_of(form), outcome="execute", permit="9e" * 32)
+        return StepResponse(intent=compute_fake_intent_id(form), outcome="execute", permit="9e" * 32)
 
     node.otherwise = nothing
-    _, metadata = failure(materialize(node, asset()), "released")
+    _, metadata = get_step_failure(materialize(node, asset()), "released")
     assert metadata["comity/causes"][0]["code"] == "output_not_listed"
 
 
@@ -259,8 +268,8 @@ def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(
         ran.append("released")
         return 1
 
-    node.otherwise = restricted(["time", "sex"])
-    text, metadata = failure(materialize(node, released), "released")
+    node.otherwise = make_restrict_decider(["time", "sex"])
+    text, metadata = get_step_failure(materialize(node, released), "released")
     assert "The permit allows only part of" in text
     assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
     assert ran == []
@@ -272,10 +281,10 @@ def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path:
     defs = dg.Definitions(assets=[made])
     for _ in range(2):
         assert govern(defs, home=node.home, ticket=ticket, unbound_writes="allow") is defs
-    with fake_home() as other, pytest.raises(ConfigError, match="already governed"):
+    with create_fake_node_directory() as other, pytest.raises(ConfigError, match="already governed"):
         govern(defs, home=other, ticket=ticket, unbound_writes="allow")
     ticket.write_bytes(b"signed")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert dg.materialize([made]).success
     assert len(node.steps) == 1
 
@@ -290,7 +299,7 @@ def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None
             raise RuntimeError("the first attempt fails")
         return 1
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert materialize(node, released).success
     assert len(node.steps) == 2
     assert node.steps[0] == node.steps[1]
@@ -308,7 +317,7 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
     (tmp_path / "dagster.yaml").write_text(json.dumps(retries))
     will_retry: dict[str, str] = {}
     with dg.DagsterInstance.from_config(str(tmp_path)) as instance:
-        for name, decide in (("refused", refused), ("deferred", deferred)):
+        for name, decide in (("refused", decide_refuse), ("deferred", decide_defer)):
             node.otherwise = decide
             result = materialize(node, asset(), instance=instance)
             run = instance.get_run_by_id(result.run_id)
@@ -321,11 +330,11 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
 @pytest.mark.parametrize(
     ("decide", "value", "outcome"),
     [
-        (execute, 1, "execute"),
-        (execute, 0, "failed"),
-        (restricted(["n"]), 1, "restrict"),
-        (deferred, 1, "defer"),
-        (refused, 1, "refuse"),
+        (decide_execute, 1, "execute"),
+        (decide_execute, 0, "failed"),
+        (make_restrict_decider(["n"]), 1, "restrict"),
+        (decide_defer, 1, "defer"),
+        (decide_refuse, 1, "refuse"),
     ],
 )
 def test_the_tag_of_the_run_follows_its_steps(

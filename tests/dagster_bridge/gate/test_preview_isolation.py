@@ -19,10 +19,10 @@ from dagster._core.execution.api import execute_run
 
 import comity
 from comity.steps.lifecycle.errors import StepRefused
-from dagster_queue import queue
-from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
-from released_pipeline import environment
-from studies import NORTH, Member, policy, studies
+from dagster_queue import open_run_queue
+from dagster_runs import NO_COMPUTE_LOGS, get_materialization_metadata, get_step_failure
+from released_pipeline import override_environment
+from study_coalitions import NORTH, StudyMember, build_policy_toml, run_study_harness
 
 pytestmark = pytest.mark.slow_file
 
@@ -79,14 +79,14 @@ if "REMOTE" in os.environ:
 
 @dataclass
 class Project:
-    member: Member
+    member: StudyMember
     file: Path
 
     def load(self, job: str = "__ASSET_JOB") -> dg.JobDefinition:
         return runpy.run_path(str(self.file))["defs"].resolve_job_def(job)
 
     def run(self, *assets: str, tags: Any = None, **variables: str) -> dg.ExecuteInProcessResult:
-        with environment(variables):
+        with override_environment(variables):
             keys = [dg.AssetKey(name) for name in assets]
             return self.load().execute_in_process(asset_selection=keys, tags=tags, raise_on_error=False)
 
@@ -96,17 +96,19 @@ class Project:
 
 
 @pytest.fixture(scope="module")
-def member() -> Iterator[Member]:
-    with studies() as here:
+def member() -> Iterator[StudyMember]:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], policy({"*/governed": "plain", "*/audited": "plain"}))
+        here.create_coalition(
+            "home", [north], build_policy_toml({"*/governed": "plain", "*/audited": "plain"})
+        )
         north.comity("audit-mode", "start", "*/audited")
         north.comity("preview", "start", "pr-12", "--class", "data-steward")
         yield north
 
 
 @pytest.fixture
-def project(member: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
+def project(member: StudyMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(member.home))
     (tmp_path / "previewed.py").write_text(DEFINITIONS)
@@ -159,16 +161,16 @@ def test_run_worker_without_the_variable_stays_in_the_preview(
         file = tmp_path / f"server_{value}.py"
         file.write_text(DEFINITIONS)
         with (
-            environment(variables),
-            queue(tmp_path / "dagster", file, project.member.home, **settings) as runs,
+            override_environment(variables),
+            open_run_queue(tmp_path / "dagster", file, project.member.home, **settings) as runs,
         ):
             run = runs.submit("governed", again=run)
             os.environ.pop("COMITY_PREVIEW", None)
             os.environ["VALUE"] = str(value)
-            runs.turn()
-            assert ("preview" in runs.tags(run)) == has_gate
-            assert execute_run(InMemoryJob(project.load()), runs.run(run), runs.instance).success
-            assert runs.tags(run)["preview"] == "pr-12"
+            runs.run_daemon_iterations()
+            assert ("preview" in runs.get_comity_tags(run)) == has_gate
+            assert execute_run(InMemoryJob(project.load()), runs.get_run(run), runs.instance).success
+            assert runs.get_comity_tags(run)["preview"] == "pr-12"
         assert project.snapshot_production() == before
         assert read_preview() == [value, "pr-12"]
 
@@ -183,10 +185,12 @@ def test_refuses_writes_that_would_replace_production(project: Project, store: s
         project.run(*assets, tags=TAG, STORE=store, VALUE="2", WRITES="allow", COMITY_TICKET="of-production"),
     ):
         assert project.snapshot_production() == before
-        written = {name: metadata["comity/realm"] for name, metadata in materialized(result).items()}
+        written = {
+            name: metadata["comity/realm"] for name, metadata in get_materialization_metadata(result).items()
+        }
         assert written == ({} if store == "own" else {"governed": "preview/pr-12"})
         for name in set(assets) - set(written):
-            assert failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
+            assert get_step_failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
 
 
 @pytest.mark.parametrize("store", ["files", "duckdb"])
@@ -203,7 +207,7 @@ def test_allowed_ungoverned_tables_go_to_the_previews_folder(project: Project, s
 def test_worker_returns_to_production_after_a_preview(project: Project) -> None:
     job, keys = project.load(), [dg.AssetKey("governed")]
     results = [job.execute_in_process(asset_selection=keys, tags=tags) for tags in (TAG, {})]
-    assert [materialized(result)["governed"].get("comity/realm") for result in results] == [
+    assert [get_materialization_metadata(result)["governed"].get("comity/realm") for result in results] == [
         "preview/pr-12",
         None,
     ]
@@ -214,12 +218,12 @@ def test_refuses_an_invalid_or_conflicting_tag(
     project: Project, name: str, variables: dict[str, str]
 ) -> None:
     result = project.run("governed", tags={"comity/preview": name}, **variables)
-    assert failure(result, "governed")[1]["comity/causes"][0]["code"] == "facts_invalid"
+    assert get_step_failure(result, "governed")[1]["comity/causes"][0]["code"] == "facts_invalid"
 
 
 def test_preview_check_neither_blocks_nor_unblocks_production(project: Project) -> None:
     def check(**variables: str) -> Any:
-        with environment({"CHECK": "1", **variables}):
+        with override_environment({"CHECK": "1", **variables}):
             assert project.load("checks").execute_in_process().get_asset_check_evaluations()
         return project.snapshot_production()
 
@@ -235,7 +239,7 @@ def test_preview_check_neither_blocks_nor_unblocks_production(project: Project) 
 @pytest.mark.usefixtures("project")
 def test_python_step_in_a_branch_deployment_does_not_write_an_uncovered_asset() -> None:
     with (
-        environment(BRANCH),
+        override_environment(BRANCH),
         pytest.raises(StepRefused, match="No policy covers"),
         comity.step(outputs=["uncovered"], store="data"),
     ):

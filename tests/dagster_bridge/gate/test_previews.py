@@ -19,8 +19,8 @@ from comity.node.client import StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.launch_tickets import select_credential_or_ticket
 from comity.steps.node_access.preview_selection import detect_preview
-from dagster_runs import failure
-from fake_node import FakeNode, execute
+from dagster_runs import get_step_failure
+from fake_node import FakeNode, decide_execute
 
 CLOUD = {"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1", "DAGSTER_CLOUD_GIT_BRANCH": "Feature/Ä new_table"}
 
@@ -77,8 +77,8 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would put its data in the place of production's."""
-    node.governs("*/**")
-    node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
+    node.set_governed_patterns("*/**")
+    node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
     monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
     monkeypatch.setenv("COMITY_TICKET", "of-production")
     for option, succeeds in (("refuse", False), ("allow", True)):
@@ -86,22 +86,22 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
         assert result.success is succeeds
         if not succeeds:
             for name in ("plain", "by_itself"):
-                said, _ = failure(result, name)
+                said, _ = get_step_failure(result, name)
                 assert "would overwrite production data" in said
     assert {form.credential for form in node.steps} == {"preview/pr-12"}
     # No policy covers these, so the node does not say where their data belong.
     node.otherwise = lambda _: StepResponse("", "ungoverned", governed_inputs=[])
     result = dagster_runs.materialize(node, *project())
-    assert "no policy is enforced for plain" in failure(result, "plain")[0]
+    assert "no policy is enforced for plain" in get_step_failure(result, "plain")[0]
     assert dagster_runs.materialize(node, *project(), preview_writes="allow").success
     # Dagster+ does not provide separate stores for branch deployments.
     monkeypatch.setenv("DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT", "1")
     assert not dagster_runs.materialize(node, *project()).success
     # Comity's IO managers keep values that are no tables in Dagster's own store, which does not know previews.
-    node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
+    node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
     governed = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))}
     result = dagster_runs.materialize(node, *project(), resources=governed)
-    assert "would overwrite production data" in failure(result, "plain")[0]
+    assert "would overwrite production data" in get_step_failure(result, "plain")[0]
     with pytest.raises(ConfigError, match="Invalid value 'yes' for preview_writes"):
         govern(dg.Definitions(), home=node.home, preview_writes="yes")
 
@@ -200,9 +200,9 @@ def test_a_step_that_would_write_where_production_writes_does_not_begin(
 ) -> None:
     """Also if Comity's IO manager is the one for everything: not all data go through it."""
     monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
-    node.governs("*/**")
+    node.set_governed_patterns("*/**")
     node.otherwise = lambda form: (
-        dataclasses.replace(execute(form), apart="preview/pr-12")
+        dataclasses.replace(decide_execute(form), apart="preview/pr-12")
         if form.outputs
         else StepResponse("", "ungoverned", governed_inputs=[])
     )
@@ -217,7 +217,7 @@ def test_a_step_that_would_write_where_production_writes_does_not_begin(
     assert (result.success, RAN, own.names) == (not names, [], [])
     if names:
         step = next(event.step_key or "" for event in result.all_events if event.is_step_failure)
-        text, metadata = failure(result, step)
+        text, metadata = get_step_failure(result, step)
         assert names in text
         assert "preview_writes='allow'" in text
         assert metadata["comity/causes"][0]["code"] == "preview_not_apart"
@@ -249,13 +249,13 @@ def test_a_preview_with_the_store_of_production_writes_nothing(
         return dagster_runs.materialize(node, days, preview_writes="allow", **options)
 
     monkeypatch.chdir(tmp_path)
-    node.otherwise = execute
+    node.otherwise = decide_execute
     with dg.instance_for_test() as instance:
         assert run("lake").success
         assert run("lake").success
-        node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
+        node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
         assert run("lake_of_previews").success
-        text, metadata = failure(run("lake"), "days")
+        text, metadata = get_step_failure(run("lake"), "days")
         assert "same location as the production version. Configure a different directory or database" in text
         assert (metadata["comity/causes"][0]["code"], RAN) == ("preview_not_apart", [])
         assert run("lake_of_previews").success

@@ -18,15 +18,15 @@ import pytest
 from dagster_duckdb.io_manager import DuckDbClient
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.steps.enforcement.restriction import RestrictedTable
 from comity.steps.lifecycle import versions
 from comity.steps.project_stores import stored_content
 from comity.steps.project_stores.stored_content import is_data_reference, measure_declared_location
-from dagster_runs import failure, materialize, materialized, run_beside
-from fake_node import FakeNode, execute, restricted, ungoverned
-from houses import RunningHouse
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize, materialize_in_thread
+from fake_node import FakeNode, decide_execute, decide_ungoverned, make_restrict_decider
+from in_process_nodes import InProcessNode
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
@@ -60,7 +60,7 @@ class Yielding(CsvManager):
 class Project:
     """`plain/a`, and `plain/b`, which reads it."""
 
-    def __init__(self, house: RunningHouse, manager: Any, value: Any) -> None:
+    def __init__(self, house: InProcessNode, manager: Any, value: Any) -> None:
         self.value = value
         self.read: list[Any] = []
 
@@ -79,7 +79,7 @@ class Project:
 
     async def run(self, *names: str) -> dg.ExecuteInProcessResult:
         selection = dg.AssetSelection.assets(*(dg.AssetKey(["plain", n]) for n in names))
-        return await run_beside(self.assets, selection=selection, resources=self.resources)
+        return await materialize_in_thread(self.assets, selection=selection, resources=self.resources)
 
 
 def in_csv(path: Path) -> None:
@@ -102,7 +102,7 @@ TABLE = pd.DataFrame({"n": [1, 2], "day": pd.to_datetime(["2026-01-01", "1969-12
 
 @pytest.mark.slow
 async def test_any_io_manager_keeps_lineage_and_a_changed_value_is_refused(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         for number, (make, value, change) in enumerate(
             (
                 (lambda path: dg.FilesystemIOManager(base_dir=str(path)), {"a": [1, 2.5]}, in_pickle),
@@ -116,8 +116,8 @@ async def test_any_io_manager_keeps_lineage_and_a_changed_value_is_refused(place
             path.mkdir()
             project = Project(house, make(path), value)
             result = await project.run("a", "b")
-            assert result.success, json.dumps([str(failure(result, "plain__a"))])
-            said = materialized(result)
+            assert result.success, json.dumps([str(get_step_failure(result, "plain__a"))])
+            said = get_materialization_metadata(result)
             assert said["plain/a"]["comity/content"] == "bound"
             record = said["plain/a"]["comity/record"]
             assert [each["actuation"] for each in said["plain/b"]["comity/inputs"]] == [record]
@@ -125,12 +125,15 @@ async def test_any_io_manager_keeps_lineage_and_a_changed_value_is_refused(place
             change(path)
             result = await project.run("b")
             assert not result.success
-            assert "content_changed" in json.dumps(failure(result, "plain__b")[1])
+            assert "content_changed" in json.dumps(get_step_failure(result, "plain__b")[1])
             assert len(project.read) == 1, "the function did not run"
 
         # A path names no data. The own organization may still use it.
         project = Project(house, dg.FilesystemIOManager(base_dir=str(place / "paths")), place)
-        assert materialized(await project.run("a", "b"))["plain/a"]["comity/content"] == "not bound"
+        assert (
+            get_materialization_metadata(await project.run("a", "b"))["plain/a"]["comity/content"]
+            == "not bound"
+        )
         assert project.read == [place]
 
 
@@ -166,21 +169,21 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
             return connection.execute("SELECT * FROM plain.people ORDER BY time").fetchall()
 
     # Without a table, the withheld columns are left out; then a project's earlier run has made one.
-    assert run("inst", "day", "time", decide=restricted(["time"])).success
+    assert run("inst", "day", "time", decide=make_restrict_decider(["time"])).success
     assert kept() == [(5,), (6,)]
     path.unlink()
-    assert run("inst", "day", "time", decide=ungoverned).success
-    result = run("time", "inst", "day", decide=restricted(["time"]))
-    assert materialized(result)["plain/people"]["comity/columns_withheld"] == ["day", "inst"]
+    assert run("inst", "day", "time", decide=decide_ungoverned).success
+    result = run("time", "inst", "day", decide=make_restrict_decider(["time"]))
+    assert get_materialization_metadata(result)["plain/people"]["comity/columns_withheld"] == ["day", "inst"]
     warning = (
         "plain/people was written without the following columns, which its permit does not allow: day, inst."
     )
     assert warning in capfd.readouterr().err
     assert kept() == [(None, None, 5), (None, None, 6)]
-    assert node.actuations[-1].columns == ["time"]
+    assert node.materializations[-1].columns == ["time"]
     # The rows of a table stay if the new ones do not fit into it.
     for columns, message in ((("time", "inst"), "is missing 'day'"), ((), "is missing")):
-        text, metadata = failure(run(*columns, decide=execute), "plain__people")
+        text, metadata = get_step_failure(run(*columns, decide=decide_execute), "plain__people")
         assert message in text
         assert metadata["comity/causes"][0]["code"] == "columns_changed"
     assert kept() == [(None, None, 5), (None, None, 6)]
@@ -189,7 +192,7 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     alive = [value for value in gc.get_objects() if isinstance(value, RestrictedTable)]
     assert not [result for result in alive if result.table is not None and "day" in result.columns_withheld]
     # In another order, the same columns arrive under their names.
-    assert run("time", "day", "inst", decide=execute).success
+    assert run("time", "day", "inst", decide=decide_execute).success
     assert [row[0] for row in kept()] == [901, 902]
 
 
@@ -201,16 +204,20 @@ AS_DAGSTER = {"custom_user_agent": "dagster"}
 @pytest.mark.parametrize(
     ("columns", "decide", "said"),
     [
-        ("inst BIGINT NOT NULL, time BIGINT", restricted(["time"]), "ALTER COLUMN inst DROP NOT NULL"),
+        (
+            "inst BIGINT NOT NULL, time BIGINT",
+            make_restrict_decider(["time"]),
+            "ALTER COLUMN inst DROP NOT NULL",
+        ),
         (
             "inst BIGINT CHECK (inst IS NOT NULL), time BIGINT",
-            restricted(["time"]),
+            make_restrict_decider(["time"]),
             "CHECK constraint failed",
         ),
-        ("inst BIGINT, time BIGINT CHECK (time < 6)", execute, "CHECK constraint failed"),
-        ("inst BIGINT, time BIGINT, UNIQUE (inst)", execute, ""),
-        ("inst BIGINT, time DATE", execute, "Conversion Error"),
-        ("INST BIGINT, TIME BIGINT", restricted(["time"]), ""),
+        ("inst BIGINT, time BIGINT CHECK (time < 6)", decide_execute, "CHECK constraint failed"),
+        ("inst BIGINT, time BIGINT, UNIQUE (inst)", decide_execute, ""),
+        ("inst BIGINT, time DATE", decide_execute, "Conversion Error"),
+        ("INST BIGINT, TIME BIGINT", make_restrict_decider(["time"]), ""),
     ],
 )
 def test_rows_stay_until_the_new_ones_are_in(
@@ -231,7 +238,9 @@ def test_rows_stay_until_the_new_ones_are_in(
         assert rows == [(901, None)]
     else:
         assert [time for _, time in rows] == [5, 6]
-        assert node.actuations[-1].columns == (["time"] if decide is not execute else ["inst", "time"])
+        assert node.materializations[-1].columns == (
+            ["time"] if decide is not decide_execute else ["inst", "time"]
+        )
 
 
 def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode, tmp_path: Path) -> None:
@@ -239,8 +248,10 @@ def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode,
     def visits() -> pd.DataFrame:
         return pd.DataFrame({"month": ["jan"], "n": [1]})
 
-    node.otherwise = restricted(["n"])
-    text, _ = failure(materialize(node, visits, partition="jan", resources=database(tmp_path)), "visits")
+    node.otherwise = make_restrict_decider(["n"])
+    text, _ = get_step_failure(
+        materialize(node, visits, partition="jan", resources=database(tmp_path)), "visits"
+    )
     assert "withholds column 'month', which the database uses to find a partition's rows" in text
 
 
@@ -262,7 +273,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
     monkeypatch.setattr(
         versions, "record_stored_versions", lambda *given: seen.append(held[:]) or record(*given)
     )
-    node.otherwise = execute
+    node.otherwise = decide_execute
     resources = database(tmp_path)
     assert materialize(node, people("inst", "time"), resources=resources).success
     assert (seen.count(0), seen[-1]) == (1, [])
@@ -275,16 +286,16 @@ def test_only_a_missing_table_counts_as_missing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "own.duckdb"
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert materialize(node, people("inst", "time"), resources=database(tmp_path)).success
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     select = DuckDbClient.get_select_statement
 
     def slow(table: Any) -> str:
         raise TimeoutError("the database does not answer")
 
     monkeypatch.setattr(DuckDbClient, "get_select_statement", staticmethod(slow))
-    text, _ = failure(
+    text, _ = get_step_failure(
         materialize(node, people("inst", "time"), resources=database(tmp_path)), "plain__people"
     )
     assert (
@@ -302,12 +313,12 @@ def test_a_version_that_cannot_be_loaded_is_not_taken_for_a_missing_one(
         def load_input(self, context: dg.InputContext) -> Any:
             raise ValueError("the credentials have expired")
 
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     options: dict[str, Any] = {"resources": {"io_manager": Broken(tmp_path)}}
     with dg.DagsterInstance.ephemeral() as instance:
         # Before the first version there is nothing to load.
         assert materialize(node, people("inst", "time"), instance=instance, **options).success
-        text, _ = failure(
+        text, _ = get_step_failure(
             materialize(node, people("inst", "time"), instance=instance, **options), "plain__people"
         )
     assert "Broken failed to load the previous version" in text
@@ -329,21 +340,21 @@ def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_p
         seen.append(visits)
         return visits[["n"]].sum().to_frame("n")
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     options: dict[str, Any] = {"resources": database(tmp_path)}
     tags = {
         "dagster/asset_partition_range_start": "2026-01-01",
         "dagster/asset_partition_range_end": "2026-01-03",
     }
     result = materialize(node, visits, total, select=["visits"], tags=tags, **options)
-    assert len({said["comity/record"] for said in materialized(result).values()}) == 3
-    assert len({each.digest for each in node.actuations}) == 3
+    assert len({said["comity/record"] for said in get_materialization_metadata(result).values()}) == 3
+    assert len({each.digest for each in node.materializations}) == 3
     # The last partition was never made, so the database has no rows of it.
     assert materialize(node, visits, total, select=["total"], **options).success
     assert len(seen[0]) == 3
     with duckdb.connect(str(tmp_path / "own.duckdb")) as connection:
         connection.execute("DELETE FROM public.visits WHERE day = '2026-01-03'")
-    text, _ = failure(materialize(node, visits, total, select=["total"], **options), "total")
+    text, _ = get_step_failure(materialize(node, visits, total, select=["total"], **options), "total")
     assert re.search(r"partition 2026-01-03 of visits \(.+\) was rejected", text)
 
 
@@ -367,20 +378,20 @@ def test_other_values_than_tables_lie_where_dagster_keeps_them_and_are_governed(
             node, settings, notified, select=list(select), instance=instance, resources=resources
         )
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     with dg.DagsterInstance.local_temp(str(tmp_path)) as instance:
-        made = materialized(run("settings", "notified"))
+        made = get_materialization_metadata(run("settings", "notified"))
         assert [made[name]["comity/content"] for name in ("settings", "notified")] == ["bound", "not bound"]
         assert [each["asset"] for each in made["notified"]["comity/inputs"]] == [
             "clinic-north.example/settings"
         ]
         (file,) = (each for each in tmp_path.rglob("settings") if each.is_file())
         file.write_bytes(pickle.dumps({"region": "us"}))
-        assert re.search(r"settings \(.+\) was rejected", failure(run("notified"), "notified")[0])
+        assert re.search(r"settings \(.+\) was rejected", get_step_failure(run("notified"), "notified")[0])
         assert seen == [{"region": "eu"}]
         assert run("settings").success
-        node.decisions["notified"] = restricted(["region"])
-        text, _ = failure(run("notified"), "notified")
+        node.decisions["notified"] = make_restrict_decider(["region"])
+        text, _ = get_step_failure(run("notified"), "notified")
         assert re.search(r"The permit allows only part of .* its function returns no value", text)
 
 
@@ -422,8 +433,8 @@ def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path:
     def several():
         yield from (dg.Output(value, name) for name, (value, _) in values.items())
 
-    node.otherwise = execute
-    made = materialized(materialize(node, several, resources={"io_manager": manager}))
+    node.otherwise = decide_execute
+    made = get_materialization_metadata(materialize(node, several, resources={"io_manager": manager}))
     assert {name: made[name]["comity/content"] for name in values} == {
         name: content for name, (_, content) in values.items()
     }

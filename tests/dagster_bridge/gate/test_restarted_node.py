@@ -15,9 +15,9 @@ from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.introspection.internals import install_gate
 from comity.steps.evidence.measurement import measure_code
-from dagster_runs import failure
-from exec_runs import Bench, Done, vouch
-from fake_node import FakeNode, Refusal, execute, fake_home
+from dagster_runs import get_step_failure
+from exec_runs import ExecResult, ExecWorkspace, register_file_version
+from fake_node import FakeNode, ScriptedApiError, create_fake_node_directory, decide_execute
 
 WAIT_S = 10.0
 
@@ -26,14 +26,14 @@ class Stopped:
     """A node that can be stopped and started, and the time that passes for who waits for it."""
 
     def __init__(self, home: Path) -> None:
-        self.node = FakeNode(home, otherwise=execute)
+        self.node = FakeNode(home, otherwise=decide_execute)
         self.runs = ExitStack()
         self.now_s = 0.0
         self.back_s: float | None = None
         """When it is started again; None: never."""
 
     def start(self) -> None:
-        self.runs.enter_context(self.node.running())
+        self.runs.enter_context(self.node.serve())
 
     def stop(self) -> None:
         self.runs.close()
@@ -61,7 +61,7 @@ class Stopped:
 
 @pytest.fixture
 def stopped() -> Iterator[Stopped]:
-    with fake_home() as home:
+    with create_fake_node_directory() as home:
         stopped = Stopped(home)
         stopped.start()
         yield stopped
@@ -72,12 +72,12 @@ def stopped() -> Iterator[Stopped]:
 def test_what_was_made_waits_for_a_node_that_is_started_again(stopped: Stopped, tmp_path: Path) -> None:
     stopped.back_s = WAIT_S - 1
     assert stopped.make(tmp_path, stopped.stop).success
-    assert len(stopped.node.actuations) == 1
+    assert len(stopped.node.materializations) == 1
     assert (tmp_path / "released.parquet").is_file()
 
 
 def test_a_node_that_stays_away_is_named_as_the_reason(stopped: Stopped, tmp_path: Path) -> None:
-    text, metadata = failure(stopped.make(tmp_path, stopped.stop), "released")
+    text, metadata = get_step_failure(stopped.make(tmp_path, stopped.stop), "released")
     assert (
         "released was not recorded, so the previous version is unchanged: No Comity node is listening on"
         in text
@@ -91,19 +91,19 @@ def test_a_node_that_was_reached_is_not_asked_again(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(self: FakeNode, form: object) -> None:
-        raise Refusal(500, "node_fault")
+        raise ScriptedApiError(500, "node_fault")
 
     monkeypatch.setattr(FakeNode, "_actuate", fail)
-    text, _ = failure(stopped.make(tmp_path, lambda: None), "released")
+    text, _ = get_step_failure(stopped.make(tmp_path, lambda: None), "released")
     assert "Cannot confirm that clinic-north.example/released was recorded" in text
-    assert (len(stopped.node.actuations), stopped.now_s) == (1, 0.0)
+    assert (len(stopped.node.materializations), stopped.now_s) == (1, 0.0)
 
 
 @pytest.mark.slow
 def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: Path) -> None:
     (stopped.node.home / "node.toml").write_text("")
-    bench = Bench(tmp_path, stopped.node.home)
-    vouch(stopped.node, bench.patients, "patients")
+    bench = ExecWorkspace(tmp_path, stopped.node.home)
+    register_file_version(stopped.node, bench.patients, "patients")
     working = tmp_path / "working"
     os.mkfifo(working)
     with bench.work.open("a") as work:
@@ -118,5 +118,5 @@ def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: 
     assert "Waiting up to 60 s for the node, to record the step's result" in said
     stopped.start()
     output, errors = process.communicate(timeout=30)
-    done = Done(process.wait(), output, errors)
+    done = ExecResult(process.wait(), output, errors)
     assert (done.status, done.json["outputs"]["released"]["became"]) == (0, "promoted")

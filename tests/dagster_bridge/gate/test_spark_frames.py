@@ -7,10 +7,10 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from dagster_runs import failure, materialized
-from studies import on
-from warehouse_clinic import RULES, materialize, running_clinic
-from warehouses import warehouse_of
+from dagster_runs import get_materialization_metadata, get_step_failure
+from study_coalitions import build_asset_rule
+from warehouse_clinic import RULES, materialize_governed, run_warehouse_clinic
+from warehouses import create_warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
 
@@ -27,18 +27,18 @@ ALL = (
 @pytest.fixture(scope="module")
 def node():
     obliges = '@mode("restrict") @reason("personal") @obliges("{}")'
-    rules = on("own/all", obliges.format(ALL)) + on(
+    rules = build_asset_rule("own/all", obliges.format(ALL)) + build_asset_rule(
         "own/years", obliges.format("coarser(columns=email, to=year)")
     )
-    rules += on("own/tens", obliges.format("coarser(columns=days, step=10)"))
-    with running_clinic(rules=RULES + rules) as member:
+    rules += build_asset_rule("own/tens", obliges.format("coarser(columns=days, step=10)"))
+    with run_warehouse_clinic(rules=RULES + rules) as member:
         yield member
 
 
 @pytest.fixture
 def spark(monkeypatch):
     """The session. A frame that gives this process an address fails the test."""
-    session = warehouse_of("spark").connection()
+    session = create_warehouse("spark").connection()
     kind = type(session.range(1))
     collect = kind.collect
 
@@ -79,7 +79,7 @@ def made(spark, key, sql=ROWS, **options):
 
 
 def run(node, manager, *assets, **options):
-    return materialize(node, assets, resources={"io_manager": manager}, **options)
+    return materialize_governed(node, assets, resources={"io_manager": manager}, **options)
 
 
 def stored(folder):
@@ -101,25 +101,25 @@ def test_a_frame_goes_without_its_withheld_column_and_is_verified_in_spark(node,
 
     manager, assets = Folders(tmp_path), [made(spark, "patients"), long_stays, counted]
     resources = {"io_manager": manager, "memory": dg.InMemoryIOManager()}
-    result = materialize(node, assets, resources=resources)
+    result = materialize_governed(node, assets, resources=resources)
     assert result.output_for_node("own__counted") == 2
     assert isinstance(manager.got[1], DataFrame)
     assert stored(tmp_path / "long_stays") == [(1, "A", 13), (2, "A", 27)]
-    assert materialized(result)["out/long_stays"]["comity/columns_withheld"] == ["email"]
+    assert get_materialization_metadata(result)["out/long_stays"]["comity/columns_withheld"] == ["email"]
     version = node.version("out/long_stays")
     assert (version["columns"], version["rows"]) == (["id", "ward", "days"], 2)
     assert "dialect=spark; permit=applied" in version["media_type"]
 
     pq.write_table(pq.read_table(tmp_path / "patients").slice(0, 1), tmp_path / "patients" / "more.parquet")
-    result = materialize(node, assets, resources=resources, select=["out/long_stays"])
-    assert failure(result, "out__long_stays")[1]["comity/causes"][0]["code"] == "content_changed"
+    result = materialize_governed(node, assets, resources=resources, select=["out/long_stays"])
+    assert get_step_failure(result, "out__long_stays")[1]["comity/causes"][0]["code"] == "content_changed"
     assert len(manager.got) == 2
 
 
 def test_obligations_are_met_before_the_write_and_their_checkpoints_are_freed(node, spark, tmp_path):
     manager, before = Folders(tmp_path), checkpoints(spark)
     result = run(node, manager, made(spark, "own/all"))
-    assert materialized(result)["own/all"]["comity/rows_withheld"] == 2
+    assert get_materialization_metadata(result)["own/all"]["comity/rows_withheld"] == 2
     rows = stored(tmp_path / "all")
     assert [(id_, email[:2], days) for id_, email, _, days, _ in rows] == [(1, "p_", 10), (2, "p_", 20)]
     assert manager.got[0]._jdf.queryExecution().analyzed().nodeName() == "LogicalRDD"
@@ -128,7 +128,7 @@ def test_obligations_are_met_before_the_write_and_their_checkpoints_are_freed(no
 
 def test_a_value_that_meets_no_obligation_stops_the_step_before_the_write(node, spark, tmp_path):
     manager = Folders(tmp_path)
-    text, said = failure(run(node, manager, made(spark, "own/years")), "own__years")
+    text, said = get_step_failure(run(node, manager, made(spark, "own/years")), "own__years")
     assert said["comity/causes"][0]["code"] == "obligation_column_invalid"
     assert "@mail" not in text
     assert manager.got == []
@@ -174,7 +174,7 @@ def test_old_rows_beyond_the_permit_get_no_record(node, spark, tmp_path, key, ol
     if key.startswith("listed"):
         pq.write_table(pq.read_table(folder).drop(["email"]).replace_schema_metadata(), folder / "a.parquet")
     result = run(node, Folders(tmp_path, "append"), made(spark, key))
-    assert said in failure(result, key.replace("/", "__"))[0]
+    assert said in get_step_failure(result, key.replace("/", "__"))[0]
 
 
 def test_an_io_manager_that_only_writes_gets_a_record_with_the_columns(node, spark, tmp_path):
@@ -183,7 +183,7 @@ def test_an_io_manager_that_only_writes_gets_a_record_with_the_columns(node, spa
             raise NotImplementedError
 
     result = run(node, OnlyWrites(tmp_path), made(spark, "listed/written"))
-    assert materialized(result)["listed/written"]["comity/content"] == "not bound"
+    assert get_materialization_metadata(result)["listed/written"]["comity/content"] == "not bound"
     assert node.version("listed/written")["columns"] == ["id", "ward", "days"]
 
 
@@ -197,7 +197,7 @@ def test_files_of_a_partition_are_hashed_as_bytes(node, spark, tmp_path):
 
     asset = made(spark, "listed/files", partitions_def=dg.StaticPartitionsDefinition(["A"]))
     result = run(node, Files(tmp_path), asset, partition="A")
-    assert materialized(result)["listed/files[A]"]["comity/content"] == "bound"
+    assert get_materialization_metadata(result)["listed/files[A]"]["comity/content"] == "bound"
     assert pq.read_table(tmp_path / "listed/files/A").column_names == ["id", "ward", "days"]
 
 
@@ -213,8 +213,8 @@ def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
 
     manager = Folders(tmp_path)
     result = run(node, manager, stream, like_pandas)
-    assert "a streaming Spark DataFrame" in failure(result, "listed__stream")[0]
-    assert "pandas-on-Spark" in failure(result, "listed__like_pandas")[0]
+    assert "a streaming Spark DataFrame" in get_step_failure(result, "listed__stream")[0]
+    assert "pandas-on-Spark" in get_step_failure(result, "listed__like_pandas")[0]
     assert manager.got == []
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.node.client import NodeClient
 from dagster_runs import NO_COMPUTE_LOGS
 
@@ -78,7 +78,7 @@ async def test_the_process_of_a_step_loads_little(place: Path) -> None:
     project.mkdir()
     (project / "definitions.py").write_text(DEFINITIONS)
     (project / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         done = await trio.run_process(
             [
                 sys.executable,

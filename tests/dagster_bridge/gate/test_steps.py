@@ -11,8 +11,8 @@ import dagster_runs
 from comity.dagster_bridge import govern
 from comity.node.client.step_schemas import InputSpec, StartRequest
 from comity.protocol.errors import ConfigError
-from dagster_runs import failure, materialized
-from fake_node import FakeNode, execute, refused
+from dagster_runs import get_materialization_metadata, get_step_failure
+from fake_node import FakeNode, decide_execute, decide_refuse
 
 # What these tests make are numbers, which no IO manager binds to lineage.
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
@@ -59,7 +59,7 @@ def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: list[str]
         ran.append("patients")
         return 1
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     result = materialize(node, patients)
     assert result.success
     assert ran == ["patients"]
@@ -68,19 +68,19 @@ def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: list[str]
     assert [(each.asset, each.partition, each.columns) for each in form.outputs] == [("patients", "", None)]
     assert form.context is not None
     assert len(form.context.code) == len(form.code) == 64
-    made = materialized(result)["patients"]
+    made = get_materialization_metadata(result)["patients"]
     assert made["comity/outcome"] == "execute"
     assert made["comity/content"] == "bound"
     assert len(made["comity/intent"]) == 64
     assert len(made["comity/permit"]) == 64
-    assert len(node.said("/v1/starts", object)) == 1
+    assert len(node.list_requests("/v1/starts", object)) == 1
 
 
 @pytest.mark.slow
 def test_the_nearest_purpose_counts(node: FakeNode) -> None:
     cohort = number_asset("cohort", metadata={"comity/purpose": "research"})
     invoices = number_asset("invoices")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     for tags in ({}, {"comity/purpose": "audit"}):
         assert materialize(node, cohort, invoices, purpose="care", tags=tags).success
     assert sorted((form.step, form.purpose) for form in node.steps) == [
@@ -134,10 +134,10 @@ def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: l
         yield dg.MaterializeResult(asset_key="left")
         yield dg.MaterializeResult(asset_key="right")
 
-    node.decisions = {"refused_one": refused, "pair": execute}
+    node.decisions = {"refused_one": decide_refuse, "pair": decide_execute}
     result = materialize(node, refused_one, pair)
     assert ran == ["pair"]
-    assert {name: made["comity/content"] for name, made in materialized(result).items()} == {
+    assert {name: made["comity/content"] for name, made in get_materialization_metadata(result).items()} == {
         "left": "not bound",
         "right": "not bound",
     }
@@ -152,7 +152,7 @@ def test_a_subset_of_a_multi_asset_asks_only_for_what_is_selected(node: FakeNode
         for key in sorted(context.selected_asset_keys):
             yield dg.MaterializeResult(asset_key=key)
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert materialize(node, models, select=["mart"], unbound_reads="allow").success
     (form,) = node.steps
     assert [each.asset for each in form.outputs] == ["mart"]
@@ -176,7 +176,7 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[s
         return count(clean(raw))
 
     counted = dg.graph_asset(name="counted")(counted_graph)
-    node.decisions = {"counted": execute}
+    node.decisions = {"counted": decide_execute}
     result = materialize(node, raw, counted, unbound_reads="allow")
     assert result.success
     assert ran == ["clean", "count"]
@@ -184,8 +184,8 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[s
     assert len(asked) == 2
     assert asked[0] == asked[1]
     assert asked[0].inputs == [InputSpec("raw")]
-    assert materialized(result)["counted"]["comity/outcome"] == "execute"
-    node.decisions = {"counted": refused}
+    assert get_materialization_metadata(result)["counted"]["comity/outcome"] == "execute"
+    node.decisions = {"counted": decide_refuse}
     ran.clear()
     assert not materialize(node, raw, counted, unbound_reads="allow").success
     assert ran == []
@@ -198,7 +198,7 @@ def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -
     visits = number_asset("visits", partitions_def=sites)
     counted = empty_asset("counted", partitions_def=sites, deps=[visits])
     total = empty_asset("total", deps=[visits])
-    node.otherwise = execute
+    node.otherwise = decide_execute
     with dg.DagsterInstance.ephemeral() as instance:
         options = {"instance": instance, "unbound_reads": "allow"}
         assert materialize(node, visits, counted, partition="south", **options).success
@@ -217,7 +217,7 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
         partitions_def=dg.DynamicPartitionsDefinition(name="patients"),
         backfill_policy=dg.BackfillPolicy.single_run(),
     )
-    node.otherwise = execute
+    node.otherwise = decide_execute
     with dg.DagsterInstance.ephemeral() as instance:
         instance.add_dynamic_partitions("patients", ["a", "b", "c"])
         tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "c"}
@@ -225,9 +225,9 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
     assert result.success
     (form,) = node.steps
     assert [each.partition for each in form.outputs] == ["a", "b", "c"]
-    (start,) = node.said("/v1/starts", StartRequest)
+    (start,) = node.list_requests("/v1/starts", StartRequest)
     assert [start.partition, *start.also] == ["a", "b", "c"]
-    assert set(materialized(result)) == {"charts[a]", "charts[b]", "charts[c]"}
+    assert set(get_materialization_metadata(result)) == {"charts[a]", "charts[b]", "charts[c]"}
 
 
 @pytest.mark.slow
@@ -241,7 +241,7 @@ def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
             }
         ),
     )
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert materialize(node, visits, partition=dg.MultiPartitionKey({"day": "1", "site": "north"})).success
     assert [each.partition for each in node.steps[0].outputs] == ["1|north"]
 
@@ -256,7 +256,7 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: li
         return dg.AssetCheckResult(passed=True)
 
     defs = govern(dg.Definitions(assets=[patients], asset_checks=[plausible]), home=node.home, wait_max_s=0.0)
-    node.decisions = {"patients_plausible": refused}
+    node.decisions = {"patients_plausible": decide_refuse}
     assert defs.assets is not None
     result = dg.materialize([patients, plausible], raise_on_error=False)
     assert not result.success
@@ -270,7 +270,7 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: li
 def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
     nightly = plain_job("nightly", "export", ran)
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
-    node.decisions = {"export": refused}
+    node.decisions = {"export": decide_refuse}
     assert not nightly.execute_in_process(raise_on_error=False).success
     assert ran == []
     assert (node.steps[0].job, node.steps[0].outputs) == ("nightly", [])
@@ -289,7 +289,7 @@ def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, r
 
     schedule = dg.ScheduleDefinition(job=nightly, cron_schedule="0 1 * * *")
     govern(dg.Definitions(schedules=[schedule], sensors=[changed]), home=node.home, wait_max_s=0.0)
-    node.otherwise = refused
+    node.otherwise = decide_refuse
     assert not nightly.execute_in_process(raise_on_error=False).success
     assert not on_change.execute_in_process(raise_on_error=False).success
     assert ran == []
@@ -308,7 +308,7 @@ def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: list[str])
 
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
     assert nightly.execute_in_process().success
-    node.otherwise = refused
+    node.otherwise = decide_refuse
     assert not nightly.execute_in_process(raise_on_error=False).success
     assert ran == ["bare"]
 
@@ -322,11 +322,11 @@ def test_an_observation_is_gated(node: FakeNode, ran: list[str]) -> None:
 
     defs = govern(dg.Definitions(assets=[upstream]), home=node.home, wait_max_s=0.0)
     job = defs.resolve_implicit_global_asset_job_def()
-    node.otherwise = refused
+    node.otherwise = decide_refuse
     assert not job.execute_in_process(raise_on_error=False).success
     assert ran == []
     assert (node.steps[0].outputs, node.steps[0].inputs) == ([], [InputSpec("upstream")])
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert job.execute_in_process().success
     assert ran == ["upstream"]
 
@@ -346,7 +346,7 @@ def test_declared_columns_are_asked_for(node: FakeNode) -> None:
     schema = dg.TableSchema(columns=[dg.TableColumn("time", "int"), dg.TableColumn("sex", "int")])
 
     released = number_asset("released", metadata={"dagster/column_schema": schema})
-    node.otherwise = execute
+    node.otherwise = decide_execute
     materialize(node, released)
     assert node.steps[0].outputs[0].columns == ["time", "sex"]
 
@@ -356,7 +356,7 @@ def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
     partner = dg.AssetSpec("north_released", metadata={"comity/asset": "clinic-north.example/released"})
 
     pooled = empty_asset("pooled", deps=[partner])
-    node.otherwise = execute
+    node.otherwise = decide_execute
     materialize(node, partner, pooled, unbound_reads="allow")
     assert node.steps[0].inputs == [InputSpec("clinic-north.example/released")]
 
@@ -376,12 +376,14 @@ def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_s
 
         return [released, pooled]
 
-    node.otherwise = execute
-    text, metadata = failure(materialize(node, *pair(), unbound_reads="refuse"), "pooled")
+    node.otherwise = decide_execute
+    text, metadata = get_step_failure(materialize(node, *pair(), unbound_reads="refuse"), "pooled")
     assert "reads released without verification" in text
     assert metadata["comity/causes"][0]["code"] == "input_not_bound"
     assert ran == []
-    assert materialized(materialize(node, *pair()))["pooled"]["comity/inputs_not_bound"] == ["released"]
+    assert get_materialization_metadata(materialize(node, *pair()))["pooled"]["comity/inputs_not_bound"] == [
+        "released"
+    ]
 
 
 def test_a_self_made_materialization_event_is_refused(node: FakeNode) -> None:
@@ -390,7 +392,7 @@ def test_a_self_made_materialization_event_is_refused(node: FakeNode) -> None:
         yield dg.AssetMaterialization("somebody_elses")
         yield dg.Output(1)
 
-    node.otherwise = execute
-    text, metadata = failure(materialize(node, released), "released")
+    node.otherwise = decide_execute
+    text, metadata = get_step_failure(materialize(node, released), "released")
     assert "reports a materialization of somebody_elses directly" in text
     assert metadata["comity/causes"][0]["code"] == "materialization_not_an_output"

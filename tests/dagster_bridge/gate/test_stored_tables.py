@@ -14,16 +14,16 @@ import pytest
 import trio
 from upath import UPath
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.steps.enforcement import restriction
 from comity.steps.enforcement.original_types import arrange_columns
 from comity.steps.tables.formats import UnwritableError
-from dagster_runs import failure, materialize, materialized
-from fake_node import FakeNode, execute, restricted
-from patient_values import before, values_policy
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from fake_node import FakeNode, decide_execute, make_restrict_decider
+from masking_samples import build_input_table, build_masking_policy
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -108,11 +108,11 @@ def test_an_io_manager_gets_the_metadata_that_the_event_log_does_not_get(node: F
         yield dg.MaterializeResult(asset_key="b", value=people, metadata={"mode": "upsert Ada"})
         yield dg.Output(people, "c")
 
-    node.otherwise = restricted(["days"])
+    node.otherwise = make_restrict_decider(["days"])
     result = materialize(node, several, resources={"io_manager": Repeating()})
     assert got == {"a": {"mode": "merge Ada"}, "b": {"mode": "upsert Ada"}, "c": {"mode": "append Ada"}}
     assert "Ada" not in "".join(map(dg.serialize_value, result.all_events))
-    assert [said["own"] for said in materialized(result).values()] == [7, 7, 7]
+    assert [said["own"] for said in get_materialization_metadata(result).values()] == [7, 7, 7]
 
 
 class Folder(dg.UPathIOManager):
@@ -153,17 +153,17 @@ class Rows(dg.IOManager):
 
 ALL = ["name", "days", "out"]
 GROWING = {
-    "withheld": (restricted(["days", "out"]), 20, False, "still contains values in column 'name'"),
-    "replaced": (restricted(ALL, ROUNDED), 14, False, "'days' that have not been replaced"),
-    "flagged": (restricted(ALL, FLAGGED), 20, True, "contains rows that the permit filters out"),
+    "withheld": (make_restrict_decider(["days", "out"]), 20, False, "still contains values in column 'name'"),
+    "replaced": (make_restrict_decider(ALL, ROUNDED), 14, False, "'days' that have not been replaced"),
+    "flagged": (make_restrict_decider(ALL, FLAGGED), 20, True, "contains rows that the permit filters out"),
     "untold": (
-        restricted(ALL, FLAGGED, CodedReason("fixed", {"columns": "out"})),
+        make_restrict_decider(ALL, FLAGGED, CodedReason("fixed", {"columns": "out"})),
         20,
         None,
         "cannot check whether",
     ),
-    "fine": (restricted(ALL, FLAGGED, ROUNDED), 20, False, ""),
-    "dropped": (execute, 20, False, ""),
+    "fine": (make_restrict_decider(ALL, FLAGGED, ROUNDED), 20, False, ""),
+    "dropped": (decide_execute, 20, False, ""),
 }
 """By asset: its permit, `days` and `out` of its old row, and why it is not recorded."""
 
@@ -171,8 +171,8 @@ GROWING = {
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("store", [Folder, Lines, Rows])
 def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
-    manager, answer = store(UPath(tmp_path)), node.answer
-    node.answer = lambda method, path, body: (
+    manager, answer = store(UPath(tmp_path)), node.handle_request
+    node.handle_request = lambda method, path, body: (
         PermitValues() if path == "/v1/values" else answer(method, path, body)
     )
 
@@ -190,9 +190,11 @@ def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: 
 
     result = materialize(node, *map(adding, GROWING), resources={"io_manager": manager})
     for name, (*_, message) in GROWING.items():
-        assert not message or message in failure(result, name)[0]
+        assert not message or message in get_step_failure(result, name)[0]
     # A class ends with a column that the record does not name.
-    recorded = {each.asset.partition("/")[2]: (each.rows, set(each.columns)) for each in node.actuations}
+    recorded = {
+        each.asset.partition("/")[2]: (each.rows, set(each.columns)) for each in node.materializations
+    }
     assert recorded == dict.fromkeys(("fine", "dropped"), (2, set(ALL)))
     if store is Lines:
         assert (tmp_path / "withheld.csv").read_text().splitlines()[-1] == ",35,False"
@@ -217,13 +219,13 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
 
     for name in loads:
         (tmp_path / name).write_text("a format of the project")
-    node.otherwise = restricted(["days"])
+    node.otherwise = make_restrict_decider(["days"])
     assets = [dg.asset(name=name)(lambda: old) for name in loads]
     result = materialize(node, *assets, resources={"io_manager": Loading(UPath(tmp_path))})
-    assert [(each.rows, each.columns) for each in node.actuations] == [(1, ["days"])]
-    assert "loaded a str instead of a table" in failure(result, "text")[0]
+    assert [(each.rows, each.columns) for each in node.materializations] == [(1, ["days"])]
+    assert "loaded a str instead of a table" in get_step_failure(result, "text")[0]
     for name in ("query", "dataset", "rows"):
-        assert "still contains values in column 'name'" in failure(result, name)[0]
+        assert "still contains values in column 'name'" in get_step_failure(result, name)[0]
 
 
 @pytest.mark.slow
@@ -238,8 +240,8 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
     manager = Merging(UPath(tmp_path))
     manager.tables[dg.AssetKey("people")] = [pd.DataFrame({"name": ["Ada"], "out": [True]})]
     people = dg.asset(name="people")(lambda: pd.DataFrame({"name": ["Bob", "Bob"], "out": False}))
-    node.otherwise = restricted(ALL, flagged)
-    text, _ = failure(materialize(node, people, resources={"io_manager": manager}), "people")
+    node.otherwise = make_restrict_decider(ALL, flagged)
+    text, _ = get_step_failure(materialize(node, people, resources={"io_manager": manager}), "people")
     assert "contains rows that the permit filters out" in text
 
 
@@ -250,11 +252,13 @@ def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tm
         pd.DataFrame({"name": list("abc"), "out": [False, True, False]}).to_parquet(tmp_path / "made.parquet")
         return WrittenFile(tmp_path / "made.parquet")
 
-    node.otherwise = restricted(["out"], FLAGGED)
+    node.otherwise = make_restrict_decider(["out"], FLAGGED)
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "own"))}
-    said = materialized(materialize(node, people, resources=resources))["people"]
+    said = get_materialization_metadata(materialize(node, people, resources=resources))["people"]
     assert (said["comity/rows_withheld"], said["comity/columns_withheld"]) == (1, ["name"])
-    assert [(each.obligation, each.rows) for each in node.actuations[0].withheld] == [("without_flagged", 1)]
+    assert [(each.obligation, each.rows) for each in node.materializations[0].withheld] == [
+        ("without_flagged", 1)
+    ]
 
 
 async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(place: Path) -> None:
@@ -267,9 +271,9 @@ async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(
             )
 
         assert run("plain/withdrawals", pd.DataFrame({"id": [4]}), **{"comity/subject": "id"}).success
-        assert run("released/a", before().to_pandas()).success
-        text, _ = failure(run("released/a", before().to_pandas()), "released__a")
+        assert run("released/a", build_input_table().to_pandas()).success
+        text, _ = get_step_failure(run("released/a", build_input_table().to_pandas()), "released__a")
         assert "cannot check whether the existing rows satisfy without_listed" in text
 
-    async with solo(place, policy=values_policy()) as house:
+    async with run_solo_node(place, policy=build_masking_policy()) as house:
         await trio.to_thread.run_sync(test, house.home.path)

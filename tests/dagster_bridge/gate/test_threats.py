@@ -29,8 +29,15 @@ from comity.node.client.step_schemas import (
 from comity.steps.enforcement import restriction
 from comity.steps.tables.arrow import ReadLimits, convert_to_arrow, parse_table, serialize_table
 from comity.steps.tables.formats import UnwritableError
-from dagster_runs import failure, materialize, materialized
-from fake_node import MEMBER, FakeNode, Refusal, execute, intent_of, restricted
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from fake_node import (
+    MEMBER,
+    FakeNode,
+    ScriptedApiError,
+    compute_fake_intent_id,
+    decide_execute,
+    make_restrict_decider,
+)
 
 SECRET = "Jane Doe, 1970-03-04"
 
@@ -55,7 +62,7 @@ def table_asset(name: str, table: object) -> dg.AssetsDefinition:
 
 
 def is_written(node: FakeNode, value: int, resources: dict[str, Any]) -> bool:
-    node.otherwise = execute
+    node.otherwise = decide_execute
     return materialize(node, table_asset("released", pa.table({"x": [value]})), resources=resources).success
 
 
@@ -86,7 +93,7 @@ def test_no_value_reaches_the_event_log_through_an_exception_of_its_own(
     def released() -> Any:
         return pd.DataFrame({"time": [1, Telltale()]})
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     result = materialize(node, released, resources=files(tmp_path))
     assert not result.success
     assert SECRET not in everything_said(result)
@@ -128,9 +135,9 @@ def test_a_check_that_reads_a_governed_asset_by_itself_is_refused_if_definitions
 
     defs = dg.Definitions(assets=[released], asset_checks=[plausible])
     govern(defs, home=node.home, wait_max_s=0.0, unbound_reads="refuse")
-    node.decisions, node.otherwise = {"released": execute}, reads_only
+    node.decisions, node.otherwise = {"released": decide_execute}, reads_only
     result = dg.materialize([released, plausible], resources=files(tmp_path), raise_on_error=False)
-    assert failure(result, "released_plausible")[1]["comity/causes"][0]["code"] == "input_not_bound"
+    assert get_step_failure(result, "released_plausible")[1]["comity/causes"][0]["code"] == "input_not_bound"
     assert ran == []
 
 
@@ -141,7 +148,7 @@ FORGED = {"comity/outcome": "execute", "comity/permit": "ff" * 32}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decide", [execute, restricted(["time"])])
+@pytest.mark.parametrize("decide", [decide_execute, make_restrict_decider(["time"])])
 def test_a_materialization_that_is_reported_through_the_context_is_refused(
     node: FakeNode, tmp_path: Path, decide: Any
 ) -> None:
@@ -152,8 +159,10 @@ def test_a_materialization_that_is_reported_through_the_context_is_refused(
 
     node.otherwise = decide
     result = materialize(node, released, resources=files(tmp_path))
-    assert failure(result, "released")[1]["comity/causes"][0]["code"] == "materialization_not_an_output"
-    assert materialized(result) == {}
+    assert (
+        get_step_failure(result, "released")[1]["comity/causes"][0]["code"] == "materialization_not_an_output"
+    )
+    assert get_materialization_metadata(result) == {}
 
 
 def test_what_is_reported_through_the_context_is_narrowed_like_a_result(
@@ -164,7 +173,7 @@ def test_what_is_reported_through_the_context_is_narrowed_like_a_result(
         context.log_event(dg.AssetObservation("released", metadata={"preview": SECRET}))
         return pd.DataFrame({"time": [1], "name": [SECRET]})
 
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     result = materialize(node, released, resources=files(tmp_path))
     assert result.success
     assert SECRET not in everything_said(result)
@@ -188,7 +197,7 @@ def reporting(way: str, event: dg.AssetMaterialization) -> dg.JobDefinition:
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("way", ["log_event", "yield"])
 def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: str) -> None:
-    node.governs(f"{MEMBER}/released")
+    node.set_governed_patterns(f"{MEMBER}/released")
     for event, code in (
         (dg.AssetMaterialization("released"), "materialization_not_an_output"),
         (dg.AssetMaterialization("scratch", metadata=FORGED), "metadata_reserved"),
@@ -199,12 +208,14 @@ def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: 
         result = job.execute_in_process(raise_on_error=False)
         assert result.success == (code is None)
         if code is not None:
-            assert failure(result, "fake")[1]["comity/causes"][0]["code"] == code
-            assert materialized(result) == {}
+            assert get_step_failure(result, "fake")[1]["comity/causes"][0]["code"] == code
+            assert get_materialization_metadata(result) == {}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decide", [execute, lambda form: StepResponse(intent="", outcome="ungoverned")])
+@pytest.mark.parametrize(
+    "decide", [decide_execute, lambda form: StepResponse(intent="", outcome="ungoverned")]
+)
 def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide: Any) -> None:
     @dg.asset
     def released() -> dg.Output[pd.DataFrame]:
@@ -212,7 +223,7 @@ def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide
 
     node.otherwise = decide
     result = materialize(node, released, resources=files(tmp_path))
-    assert failure(result, "released")[1]["comity/causes"][0]["code"] == "metadata_reserved"
+    assert get_step_failure(result, "released")[1]["comity/causes"][0]["code"] == "metadata_reserved"
 
 
 # Two assets and one file
@@ -233,11 +244,11 @@ def test_a_partition_is_not_read_as_another_asset(node: FakeNode, tmp_path: Path
         got.append(table)
         return table
 
-    node.governs(f"{MEMBER}/released")
-    node.decisions = {"released": execute}
+    node.set_governed_patterns(f"{MEMBER}/released")
+    node.decisions = {"released": decide_execute}
     assert materialize(node, released, partition="north", resources=files(tmp_path)).success
     result = materialize(node, source, steal, select=["steal"], resources=files(tmp_path))
-    assert "There is no file for released/north" in failure(result, "steal")[0]
+    assert "There is no file for released/north" in get_step_failure(result, "steal")[0]
     assert got == []
 
 
@@ -281,8 +292,8 @@ def refusing(node: FakeNode, monkeypatch: pytest.MonkeyPatch, *, recorded: bool)
     def answer(form: MaterializationRequest) -> object:
         if recorded:
             actuate(form)
-            raise Refusal(500, "internal")
-        raise Refusal(409, "adverse_held")
+            raise ScriptedApiError(500, "internal")
+        raise ScriptedApiError(409, "adverse_held")
 
     monkeypatch.setattr(node, "_actuate", answer)
 
@@ -316,7 +327,7 @@ def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
     with monkeypatch.context() as patched:
         refusing(node, patched, recorded=True)
         assert not is_written(node, 2, resources)
-    node.governs(f"{MEMBER}/**")
+    node.set_governed_patterns(f"{MEMBER}/**")
     again = loaded(tmp_path, node, publish=["released"], exchange=str(tmp_path / "exchange"))
     assert again["x"].tolist() == [2]
     assert list((tmp_path / "own" / ".next").iterdir()) == []
@@ -400,7 +411,7 @@ def test_short_lines_of_a_wide_csv_file_are_counted_as_wide() -> None:
 
 @pytest.mark.slow
 def test_a_partners_large_table_is_refused_and_may_be_allowed(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = execute
+    node.otherwise = decide_execute
     wide = table_asset("released", pa.table({"a": np.zeros(100_000, dtype="int64")}))
     assert materialize(node, wide, resources=files(tmp_path, publish=["released"])).success
     partner = dg.AssetSpec(["north", "released"], metadata={"comity/asset": f"{MEMBER}/released"})
@@ -414,7 +425,7 @@ def test_a_partners_large_table_is_refused_and_may_be_allowed(node: FakeNode, tm
 
     assert read().success
     refused_read = read(partner_bytes_max=100_000)
-    assert failure(refused_read, "pooled")[1]["comity/causes"][0]["code"] == "table_too_large"
+    assert get_step_failure(refused_read, "pooled")[1]["comity/causes"][0]["code"] == "table_too_large"
     (failed,) = (event for event in refused_read.all_events if event.is_step_failure)
     # All other frames are of Dagster and Comity.
     shown = failed.step_failure_data.error
@@ -433,7 +444,7 @@ def test_a_file_that_is_not_there_yet_is_no_refusal_and_may_be_tried_again(
 
     source = dg.AssetSpec(["later"]).with_io_manager_key("io_manager")
     result = materialize(node, source, pooled, resources=files(tmp_path))
-    text, metadata = failure(result, "pooled")
+    text, metadata = get_step_failure(result, "pooled")
     assert "There is no file for later" in text
     assert metadata["comity/outcome"] == "unavailable"
     assert metadata["comity/causes"][0]["code"] == "file_missing"
@@ -452,26 +463,28 @@ def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> N
     def pooled(visits: pd.DataFrame) -> pd.DataFrame:
         return visits
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert materialize(node, visits, partition="1", resources=files(tmp_path)).success
     own = tmp_path / "own" / "visits"
     for name in ("parquet", "parquet.comity"):
         (own / f"partition=2.{name}").write_bytes((own / f"partition=1.{name}").read_bytes())
     result = materialize(node, visits, pooled, select=["pooled"], partition="2", resources=files(tmp_path))
-    text, metadata = failure(result, "pooled")
+    text, metadata = get_step_failure(result, "pooled")
     assert re.search(r"partition 2 of visits \(.+\) was rejected", text)
     assert metadata["comity/partition"] == "2"
 
 
 def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.CaptureFixture[str]) -> None:
     def held(form: StepRequest) -> StepResponse:
-        return StepResponse(intent=intent_of(form), outcome="held", votes={"south.example": "silent"})
+        return StepResponse(
+            intent=compute_fake_intent_id(form), outcome="held", votes={"south.example": "silent"}
+        )
 
     @dg.asset
     def released() -> None:
         return None
 
-    node.decisions = {"released": [held, execute]}
+    node.decisions = {"released": [held, decide_execute]}
     assert materialize(node, released, wait_max_s=30.0, unbound_writes="allow").success
     said = capfd.readouterr().err
     # Of the 30 s some may have gone until the first answer.

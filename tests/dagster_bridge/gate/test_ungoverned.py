@@ -11,8 +11,8 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager
-from dagster_runs import failure, stripped
-from fake_node import FakeNode, execute
+from dagster_runs import get_step_failure, normalize_event_log
+from fake_node import FakeNode, decide_execute
 
 pytestmark = pytest.mark.slow_file
 
@@ -72,26 +72,26 @@ def test_event_logs_are_equal_with_and_without(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
     governed = materialize(node, *_pipeline())
     assert len(node.steps) >= 8
-    assert [each for each in stripped(governed) if "comity" in each] == []
-    assert stripped(governed) == stripped(plain)
+    assert [each for each in normalize_event_log(governed) if "comity" in each] == []
+    assert normalize_event_log(governed) == normalize_event_log(plain)
     # The comparison can fail: a governed run differs.
-    node.otherwise = execute
-    assert stripped(materialize(node, *_pipeline())) != stripped(plain)
+    node.otherwise = decide_execute
+    assert normalize_event_log(materialize(node, *_pipeline())) != normalize_event_log(plain)
 
 
 def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
-    node.decisions = {"later": execute}
+    node.decisions = {"later": decide_execute}
     governed = materialize(node, *_pipeline(), unbound_reads="allow")
-    theirs = [each for each in stripped(governed) if '"step_key": "later"' not in each]
-    assert theirs == [each for each in stripped(plain) if '"step_key": "later"' not in each]
+    theirs = [each for each in normalize_event_log(governed) if '"step_key": "later"' not in each]
+    assert theirs == [each for each in normalize_event_log(plain) if '"step_key": "later"' not in each]
 
 
 def test_while_the_node_is_down_what_its_list_does_not_name_runs_as_before(home: Path) -> None:
     node = FakeNode(home)
-    node.governs("clinic-north.example/released", "clinic-south.example/**")
+    node.set_governed_patterns("clinic-north.example/released", "clinic-south.example/**")
     down = materialize(node, *_pipeline())
-    assert stripped(down) == stripped(dg.materialize(_pipeline(), raise_on_error=False))
+    assert normalize_event_log(down) == normalize_event_log(dg.materialize(_pipeline(), raise_on_error=False))
 
 
 def _chain() -> list[dg.AssetsDefinition]:
@@ -119,24 +119,24 @@ def _chain() -> list[dg.AssetsDefinition]:
 )
 def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) -> None:
     node = FakeNode(home)
-    node.governs(pattern)
+    node.set_governed_patterns(pattern)
     matches = not pattern.endswith("rel*")  # a star stands for a whole part, never for a piece of one
     result = materialize(node, *_chain())
     assert result.success is not matches
     if matches:
-        assert "No Comity node is listening" in failure(result, "released")[0]
+        assert "No Comity node is listening" in get_step_failure(result, "released")[0]
 
 
 def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeNode, home: Path) -> None:
     with dg.DagsterInstance.ephemeral() as instance:
-        node.governs("clinic-north.example/released")
+        node.set_governed_patterns("clinic-north.example/released")
         assert materialize(node, *_chain(), instance=instance).success
         node.socket.rename(home / "elsewhere")
         try:
             result = materialize(node, *_chain(), select=["report", "menu"], instance=instance)
         finally:
             (home / "elsewhere").rename(node.socket)
-    assert "No Comity node is listening" in failure(result, "report")[0]
+    assert "No Comity node is listening" in get_step_failure(result, "report")[0]
     assert [event.step_key for event in result.all_events if event.is_step_success] == ["menu"]
 
 
@@ -145,7 +145,9 @@ def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeN
 @pytest.mark.parametrize("content", ["{", "[]", '{"patterns": ["a"]}', '{"member": 1, "patterns": []}'])
 def test_a_list_that_cannot_be_read_rules_nothing_out(home: Path, content: str) -> None:
     (home / "governed.json").write_text(content)
-    assert "No Comity node is listening" in failure(materialize(FakeNode(home), *_chain()), "menu")[0]
+    assert (
+        "No Comity node is listening" in get_step_failure(materialize(FakeNode(home), *_chain()), "menu")[0]
+    )
 
 
 def test_ungoverned_tables_are_plain_files(node: FakeNode, tmp_path: Path) -> None:
@@ -162,5 +164,5 @@ def test_ungoverned_tables_are_plain_files(node: FakeNode, tmp_path: Path) -> No
     assert result.success
     assert (tmp_path / "card.csv").read_text() == 'dish,price\n"soup",3\n'
     assert sorted(path.name for path in tmp_path.iterdir()) == ["card.csv", "menu.csv"]
-    assert [each for each in stripped(result) if "comity/" in each] == []
-    assert (node.reads, node.actuations) == ([], [])
+    assert [each for each in normalize_event_log(result) if "comity/" in each] == []
+    assert (node.reads, node.materializations) == ([], [])

@@ -11,11 +11,11 @@ import duckdb
 import pandas as pd
 import pytest
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity import Table
 from comity.dagster_bridge import govern
-from dagster_runs import failure, materialized, run_beside
-from world import COLUMNS, NEEDED
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize_in_thread
+from memory_coalition import COLUMNS, NEEDED
 
 pytestmark = [
     pytest.mark.slow,
@@ -64,24 +64,26 @@ def pipeline(database: Path, rows: list[int]) -> list[Any]:
 async def test_no_record_names_other_versions_than_a_view_shows(place: Path) -> None:
     rows, stored = [10], place / "stored"
     parts = pipeline(place / "data.duckdb", rows)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study", wait_max_s=20.0)
         run = partial(
-            run_beside, parts, resources={"io_manager": dg.FilesystemIOManager(base_dir=str(stored))}
+            materialize_in_thread,
+            parts,
+            resources={"io_manager": dg.FilesystemIOManager(base_dir=str(stored))},
         )
         result = await run()
-        made = materialized(result)
+        made = get_materialization_metadata(result)
         assert set(made) == {"patients", "released", "plain/shown", "plain/naming", "plain/late"}
         assert set(pd.read_pickle(stored / "released").columns) == set(NEEDED)  # noqa: S301  # the test's own file
         assert made["plain/shown"]["comity/content"] == "bound"
         assert made["plain/naming"]["comity/inputs_not_bound"] == ["patients"]
         assert (
             "is a virtual asset and would be recorded without a content hash"
-            in failure(result, "plain__unseen")[0]
+            in get_step_failure(result, "plain__unseen")[0]
         )
-        assert "Add patients to the step's `deps`" in failure(result, "plain__hiding")[0]
+        assert "Add patients to the step's `deps`" in get_step_failure(result, "plain__hiding")[0]
         # Dagster does not make a view again when its source changes.
         rows.append(12)
         result = await run(selection=["patients", "plain/late", "plain/hiding"])
-        assert failure(result, "plain__late")[1]["comity/causes"][0]["code"] == "content_changed"
-        assert "Add patients to the step's `deps`" in failure(result, "plain__hiding")[0]
+        assert get_step_failure(result, "plain__late")[1]["comity/causes"][0]["code"] == "content_changed"
+        assert "Add patients to the step's `deps`" in get_step_failure(result, "plain__hiding")[0]

@@ -15,7 +15,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from api_calls import SOLO, step
+from api_calls import SOLO, build_step_request
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 from comity.dagster_bridge.gate import gate
 from comity.node.client import NodeClient, WorkerAccess, read_worker_access
@@ -28,11 +28,11 @@ from comity.protocol.errors import ConfigError
 from comity.steps.node_access import governed_assets
 from comity_process import PIPE, ComityProcess
 from cutting_proxy import CuttingProxy
-from dagster_runs import failure, materialized
-from houses import environment, found, hand_of
-from organizations import Organization
-from ports import free_ports
-from world import COLUMNS, NORTH
+from dagster_runs import get_materialization_metadata, get_step_failure
+from in_process_nodes import build_clean_environment, create_coalition, create_signing_context
+from memory_coalition import COLUMNS, NORTH
+from organizations import OrganizationProcess
+from ports import find_free_ports
 
 
 def lung() -> pd.DataFrame:
@@ -42,16 +42,16 @@ def lung() -> pd.DataFrame:
 @pytest.fixture
 def node(place: Path) -> Any:
     """A node that serves workers, in a process of its own."""
-    home = found(place, SOLO)[NORTH]
-    config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{free_ports(1)[0]}")
+    home = create_coalition(place, SOLO)[NORTH]
+    config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     write_config(home.config, config, replace=True)
-    node = Organization(NORTH, home.path)
+    node = OrganizationProcess(NORTH, home.path)
     node.start()
     try:
-        node.ready()
+        node.wait_until_ready()
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
         NodeClient.from_directory(home.path, "operator").submit_record(
-            sign_credential(hand_of(home), wish)[0].to_bytes()
+            sign_credential(create_signing_context(home), wish)[0].to_bytes()
         )
         yield node
     finally:
@@ -65,9 +65,9 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, node: str, token: str, ca: st
 
 @pytest.mark.slow
 def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
-    node: Organization, place: Path, monkeypatch: pytest.MonkeyPatch
+    node: OrganizationProcess, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    access = read_worker_access(node.comity("worker", "issue", "etl", "--asset", "**")["variables"])
+    access = read_worker_access(node.run_command("worker", "issue", "etl", "--asset", "**")["variables"])
     assert access is not None
     proxy = CuttingProxy(access, NodeDirectory(node.home))
     began: list[threading.Thread] = []
@@ -84,7 +84,7 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
         proxy.cuts.append("after")
         return patients
 
-    with proxy.running() as through:
+    with proxy.serve() as through:
         set_variables(monkeypatch, through.node, through.token, through.ca)
         proxy.cuts.extend(["after", "within", "before", "after"])
         assert partner_assets() == []
@@ -92,11 +92,11 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
         store = GovernedFilesIOManager(base=str(place / "own"))
         result = dg.materialize([patients, released], resources={"io_manager": store}, raise_on_error=False)
     began[0].join()
-    assert result.success, failure(result, "released")
+    assert result.success, get_step_failure(result, "released")
     assert not proxy.cuts
-    made = materialized(result)
+    made = get_materialization_metadata(result)
     assert made["released"]["comity/inputs"][0]["asset"] == f"{NORTH}/patients"
-    node.ready()
+    node.wait_until_ready()
     lineage: Any = NodeClient.from_directory(node.home, "reader").get_lineage("released")
     assert lineage["complete"]
     assert [each["generation"] for each in lineage["actuations"]] == [1, 1]
@@ -105,15 +105,15 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
 def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
     place: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    home = found(place, SOLO)[NORTH]
+    home = create_coalition(place, SOLO)[NORTH]
     ca = encode_worker_ca_certificate(home, read_config(home.config), int(time.time()))
-    set_variables(monkeypatch, f"https://127.0.0.1:{free_ports(1)[0]}", "etl.token", ca)
+    set_variables(monkeypatch, f"https://127.0.0.1:{find_free_ports(1)[0]}", "etl.token", ca)
     asked: list[object] = []
     for module in (gate, governed_assets):
         monkeypatch.setattr(module, "read_governed_assets", asked.append)
     patients = dg.asset(name="patients")(lung)
     govern(dg.Definitions([patients]), purpose="survival_study", wait_max_s=0.2)
-    text, _ = failure(dg.materialize([patients], raise_on_error=False), "patients")
+    text, _ = get_step_failure(dg.materialize([patients], raise_on_error=False), "patients")
     assert "did not start within 0.2 s" in text
     assert "Waiting up to 0.2 s for the node:" in capfd.readouterr().err
     assert not asked
@@ -124,8 +124,8 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
 
 
 @pytest.mark.slow
-def test_a_command_of_a_worker_is_governed_too(node: Organization, tmp_path: Path) -> None:
-    variables = node.comity("worker", "issue", "r", "--asset", "plain/a")["variables"]
+def test_a_command_of_a_worker_is_governed_too(node: OrganizationProcess, tmp_path: Path) -> None:
+    variables = node.run_command("worker", "issue", "r", "--asset", "plain/a")["variables"]
     intent = tmp_path / "make.toml"
     work = ("--", "sh", "-c", 'echo "inst\n1" >"$COMITY_OUTPUT_MADE"')
     for asset, expected in (
@@ -135,7 +135,7 @@ def test_a_command_of_a_worker_is_governed_too(node: Organization, tmp_path: Pat
         made = f'[outputs.made]\nasset = "{asset}"\nfile = "{asset[-1]}.csv"\nformat = "csv"\n'
         intent.write_text(f'step = "make"\npurpose = "care"\n{made}')
         words = ["exec", "--intent", str(intent), "--json", *work]
-        process = ComityProcess(words, environment(**variables), stdout=PIPE, stderr=PIPE)
+        process = ComityProcess(words, build_clean_environment(**variables), stdout=PIPE, stderr=PIPE)
         output, errors = process.communicate(timeout=60)
         assert expected in output.replace(": ", ":"), (output, errors)
 
@@ -145,8 +145,10 @@ NOBODY = 65_534
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can work as another user")
 @pytest.mark.slow
-def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys(node: Organization) -> None:
-    access = read_worker_access(node.comity("worker", "issue", "dagster", "--asset", "**")["variables"])
+def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys(
+    node: OrganizationProcess,
+) -> None:
+    access = read_worker_access(node.run_command("worker", "issue", "dagster", "--asset", "**")["variables"])
     assert access is not None
     # The first request imports what the other user may not be able to read.
     assert NodeClient.from_worker_access(access).list_partner_assets() == []
@@ -183,5 +185,6 @@ def _said_by_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
         except PermissionError:
             kept += 1
     return (
-        f"{kept} secrets kept, {NodeClient.from_worker_access(access).submit_step(step('scratch')).outcome}"
+        f"{kept} secrets kept,"
+        f" {NodeClient.from_worker_access(access).submit_step(build_step_request('scratch')).outcome}"
     )

@@ -17,9 +17,9 @@ from comity.node.client.step_schemas import MaterializationRequest, Materializat
 from comity.steps.storage import interfaces
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import versions as duckdb_versions
-from dagster_runs import failure, materialize
-from duckdb_tables import Own
-from fake_node import Decide, FakeNode, Refusal, execute, ungoverned
+from dagster_runs import get_step_failure, materialize
+from duckdb_tables import StudyDatabase
+from fake_node import DecisionFunction, FakeNode, ScriptedApiError, decide_execute, decide_ungoverned
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
@@ -48,7 +48,7 @@ def test_values_between_ops_need_no_dagster_instance_of_their_own(
     def released() -> Any:
         return second(first())
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     manager = GovernedFilesIOManager(base=str(tmp_path))
     assert materialize(node, released, resources={"io_manager": manager}, instance=instance).success
     assert made == []
@@ -85,7 +85,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 def test_the_newest_version_of_a_partition_is_written_without_reading_the_sidecars_of_all(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own, asked = execute, Own(tmp_path), []
+    node.otherwise, own, asked = decide_execute, StudyDatabase(tmp_path), []
     ask: Any = duckdb_versions.fetch_all_rows
 
     def noted(connection: Any, sql: str, *parameters: object) -> Any:
@@ -94,23 +94,23 @@ def test_the_newest_version_of_a_partition_is_written_without_reading_the_sideca
 
     monkeypatch.setattr(duckdb_versions, "fetch_all_rows", noted)
     for _ in range(2):
-        assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success
+        assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
     assert len(asked) > len(DAYS)
     assert [sql for sql in asked if "octet_length(sidecar)" in sql] == []
 
 
-@pytest.mark.parametrize("decide", [execute, ungoverned])
+@pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
 def test_partitions_of_one_run_open_their_database_as_often_as_one_does(
-    node: FakeNode, tmp_path: Path, opened: list[Path], decide: Decide
+    node: FakeNode, tmp_path: Path, opened: list[Path], decide: DecisionFunction
 ) -> None:
-    node.otherwise, own = decide, Own(tmp_path)
+    node.otherwise, own = decide, StudyDatabase(tmp_path)
     for _ in range(2):
         opened.clear()
-        assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success
+        assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
         assert len(opened) <= 5
     rows = [(key, number) for number, key in enumerate(DAYS)]
-    assert own.ask("SELECT comity_partition, time FROM released ORDER BY ALL") == rows
-    assert own.tables() == 2 * len(DAYS)
+    assert own.query("SELECT comity_partition, time FROM released ORDER BY ALL") == rows
+    assert own.count_version_tables() == 2 * len(DAYS)
     opened.clear()
     read: list[tuple[str, int]] = []
 
@@ -119,7 +119,12 @@ def test_partitions_of_one_run_open_their_database_as_often_as_one_does(
         read.extend((key, int(frame["time"][0])) for key, frame in released.items())
 
     assert materialize(
-        node, all_days(), consumer, select=["consumer"], resources=own.resources(), unbound_writes="allow"
+        node,
+        all_days(),
+        consumer,
+        select=["consumer"],
+        resources=own.build_resources(),
+        unbound_writes="allow",
     ).success
     assert read == rows
     assert len(opened) == 1
@@ -128,45 +133,45 @@ def test_partitions_of_one_run_open_their_database_as_often_as_one_does(
 def test_partitions_before_one_that_is_refused_are_made_and_no_others(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own = execute, Own(tmp_path)
+    node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
     actuate = node._actuate
 
     def refused(form: MaterializationRequest) -> MaterializationResponse:
         if form.partition == DAYS[2]:
-            raise Refusal(409, "adverse_held", "a revocation is held")
+            raise ScriptedApiError(409, "adverse_held", "a revocation is held")
         return actuate(form)
 
     monkeypatch.setattr(node, "_actuate", refused)
-    result = materialize(node, all_days(), tags=RANGE, resources=own.resources())
-    assert "was not recorded, so the previous version is unchanged" in failure(result, "released")[0]
-    assert own.ask("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
+    result = materialize(node, all_days(), tags=RANGE, resources=own.build_resources())
+    assert "was not recorded, so the previous version is unchanged" in get_step_failure(result, "released")[0]
+    assert own.query("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
         (key,) for key in DAYS[:2]
     ]
-    assert own.tables() == 2
+    assert own.count_version_tables() == 2
 
 
 def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own = execute, Own(tmp_path)
+    node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
     actuate, answers = node._actuate, [True, False, True]
 
     def together(form: MaterializationRequest) -> MaterializationResponse:
         first = replace(actuate(form), also=[actuate(each) for each in form.also])
         if answers.pop(0):
             return first
-        raise Refusal(500, "node_fault", "the answer is lost")
+        raise ScriptedApiError(500, "node_fault", "the answer is lost")
 
     monkeypatch.setattr(node, "_actuate", together)
-    assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success
-    assert [len(form.also) for form in node.actuations] == [len(DAYS) - 1]
-    before = own.ask("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
-    result = materialize(node, all_days(), tags=RANGE, resources=own.resources())
-    assert "Cannot confirm that" in failure(result, "released")[0]
+    assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
+    assert [len(form.also) for form in node.materializations] == [len(DAYS) - 1]
+    before = own.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
+    result = materialize(node, all_days(), tags=RANGE, resources=own.build_resources())
+    assert "Cannot confirm that" in get_step_failure(result, "released")[0]
     # The node has recorded all of them: the next run finds each, and puts it in its place.
-    assert own.tables() == 2 * len(DAYS)
-    assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success
-    after = own.ask("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
+    assert own.count_version_tables() == 2 * len(DAYS)
+    assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
+    after = own.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
     assert len(after) == 3 * len(DAYS)
     assert set(before) < set(after)
 
@@ -175,7 +180,7 @@ def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer
 def test_code_is_measured_once_before_and_once_after_it_has_run(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
-    node.otherwise, measured = execute, []
+    node.otherwise, measured = decide_execute, []
     monkeypatch.setattr(interfaces, "BATCH_VERSIONS_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_code_unchanged", lambda step: measured.append(step.name))
 
@@ -186,5 +191,7 @@ def test_code_is_measured_once_before_and_once_after_it_has_run(
         # A relation of DuckDB is computed when it is written.
         return {key: made(pd.DataFrame({"time": [number]})) for number, key in enumerate(DAYS)}
 
-    assert materialize(node, released, tags=RANGE, resources=Own(tmp_path).resources()).success
+    assert materialize(
+        node, released, tags=RANGE, resources=StudyDatabase(tmp_path).build_resources()
+    ).success
     assert len(measured) == times

@@ -14,8 +14,8 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
-from dagster_runs import failure, materialize
-from fake_node import FakeNode, ungoverned
+from dagster_runs import get_step_failure, materialize
+from fake_node import FakeNode, decide_ungoverned
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -164,8 +164,8 @@ def test_a_table_that_cannot_be_split_is_not_written(
 ) -> None:
     made = returning("sales", table, **{**BY_DAY, "metadata": metadata})
     result = materialize(node, made, tags=RANGE, resources=resources("files", tmp_path))
-    assert words in failure(result, "sales")[0]
-    assert node.actuations == []
+    assert words in get_step_failure(result, "sales")[0]
+    assert node.materializations == []
 
 
 def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
@@ -182,7 +182,7 @@ def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
         run = {"resources": resources("files", tmp_path), "instance": instance}
         assert materialize(node, made, select=["sales"], partition=KEYS[1], **run).success
         result = materialize(node, made, *asking, select=["each", "one", "all"], **run)
-    assert "partition 2026-01-01 of sales" in failure(result, "all")[0]
+    assert "partition 2026-01-01 of sales" in get_step_failure(result, "all")[0]
     assert (list(reading.seen["each"]), len(reading.seen["one"])) == ([KEYS[1]], 1)
 
 
@@ -200,7 +200,7 @@ def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: 
     result = materialize(node, returning("people", table), *asking, resources=resources(store, tmp_path))
     assert list(reading.seen["some"].columns) == ["name", "id"]
     assert reading.seen["polars"].columns == ["id"]
-    assert "lists 'age', but the table has no such column" in failure(result, "missing")[0]
+    assert "lists 'age', but the table has no such column" in get_step_failure(result, "missing")[0]
 
 
 # Values that are no tables
@@ -208,8 +208,8 @@ def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: 
 
 @pytest.mark.parametrize("store", STORES)
 def test_an_asset_that_no_policy_covers_keeps_any_value(node: FakeNode, tmp_path: Path, store: str) -> None:
-    node.otherwise = ungoverned
-    node.governs("*/other")
+    node.otherwise = decide_ungoverned
+    node.set_governed_patterns("*/other")
     reading = Readers()
     with dg.DagsterInstance.ephemeral() as instance:
         run = {"resources": resources(store, tmp_path), "instance": instance}

@@ -21,10 +21,18 @@ from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
 from comity.node.client import CodedReason
 from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.digest import TABLE_MEDIA_TYPE, compute_table_digest
-from dagster_runs import failure, materialize, materialized
-from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
-from example_project import definitions
-from fake_node import FakeNode, restricted, ungoverned
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from duckdb_tables import (
+    EVERY_TYPE,
+    RELEASED,
+    StudyDatabase,
+    build_frame,
+    define_returning_asset,
+    define_self_writing_asset,
+    read_released_asset,
+)
+from example_project import read_example_definitions
+from fake_node import FakeNode, decide_ungoverned, make_restrict_decider
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -37,77 +45,91 @@ SMALL = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
-    return Own(tmp_path)
+def own(tmp_path: Path) -> StudyDatabase:
+    return StudyDatabase(tmp_path)
 
 
 # Staged and promoted
 
 
-def test_a_table_is_shown_under_its_own_name_and_its_digest_is_recorded(node: FakeNode, own: Own) -> None:
-    result = materialize(node, returning(frame()), resources=own.resources())
+def test_a_table_is_shown_under_its_own_name_and_its_digest_is_recorded(
+    node: FakeNode, own: StudyDatabase
+) -> None:
+    result = materialize(node, define_returning_asset(build_frame()), resources=own.build_resources())
     assert result.success
-    assert own.ask("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
-    (said,) = node.actuations
-    digest = compute_table_digest(pa.Table.from_pandas(frame(), preserve_index=False))
+    assert own.query("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
+    (said,) = node.materializations
+    digest = compute_table_digest(pa.Table.from_pandas(build_frame(), preserve_index=False))
     assert (said.digest, said.size) == (digest.digest, digest.size)
     assert (said.media_type, said.rows, said.columns) == (TABLE_MEDIA_TYPE, 3, COLUMNS)
-    assert materialized(result)["released"]["comity/content"] == "bound"
+    assert get_materialization_metadata(result)["released"]["comity/content"] == "bound"
     assert own.path.stat().st_mode & 0o777 == 0o600
-    assert list(consumed(node, own)["time"]) == [1, 2, 3]
+    assert list(read_released_asset(node, own)["time"]) == [1, 2, 3]
 
 
-def test_what_the_permit_withholds_is_not_written(node: FakeNode, own: Own) -> None:
-    node.decisions["released"] = restricted(COLUMNS, SMALL)
-    assert materialize(node, returning(frame(inst=[7, 8, 9])), resources=own.resources()).success
-    assert own.ask("SELECT * FROM released") == [(1, 1), (2, 1)]
-    assert node.actuations[0].columns == COLUMNS
+def test_what_the_permit_withholds_is_not_written(node: FakeNode, own: StudyDatabase) -> None:
+    node.decisions["released"] = make_restrict_decider(COLUMNS, SMALL)
+    assert materialize(
+        node, define_returning_asset(build_frame(inst=[7, 8, 9])), resources=own.build_resources()
+    ).success
+    assert own.query("SELECT * FROM released") == [(1, 1), (2, 1)]
+    assert node.materializations[0].columns == COLUMNS
     # Nowhere in the database, under no name.
-    names = own.ask("SELECT DISTINCT column_name FROM duckdb_columns() WHERE schema_name = 'comity_versions'")
+    names = own.query(
+        "SELECT DISTINCT column_name FROM duckdb_columns() WHERE schema_name = 'comity_versions'"
+    )
     assert {name for (name,) in names} == {"time", "sex"}
 
 
-def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, own: Own) -> None:
-    assert materialize(node, returning(frame()), resources=own.resources()).success
-    node.decisions["released"] = restricted(COLUMNS)
+def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, own: StudyDatabase) -> None:
+    assert materialize(node, define_returning_asset(build_frame()), resources=own.build_resources()).success
+    node.decisions["released"] = make_restrict_decider(COLUMNS)
     # What a database has held of a table stays in its free pages. This is more than it writes over at once.
     names = [f"secret {hashlib.sha256(bytes([n % 256, n // 256])).hexdigest()}" for n in range(20_000)]
     table = pd.DataFrame({"time": 1, "sex": 1, "name": names})
-    result = materialize(node, writing(own, table), resources=own.resources())
-    text = failure(result, "released")[0]
+    result = materialize(node, define_self_writing_asset(own, table), resources=own.build_resources())
+    text = get_step_failure(result, "released")[0]
     assert "was discarded" in text
     assert "the permit does not allow: 'name'" in text
     (said,) = node.discards
     assert (said.size > 0, said.digest) == (True, compute_table_digest(pa.Table.from_pandas(table)).digest)
-    assert (own.ask("SELECT * FROM released"), own.tables()) == ([(1, 1), (2, 1), (3, 2)], 1)
+    assert (own.query("SELECT * FROM released"), own.count_version_tables()) == ([(1, 1), (2, 1), (3, 2)], 1)
     assert b"secret" in own.scratch.read_bytes()
     assert not any(b"secret" in each.read_bytes() for each in own.path.parent.glob(f"{own.path.name}*"))
 
 
-def test_what_the_work_wrote_by_itself_within_its_permit_is_promoted(node: FakeNode, own: Own) -> None:
-    node.decisions["released"] = restricted(COLUMNS)
-    assert materialize(node, writing(own, frame()), resources=own.resources()).success
-    assert own.ask("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
+def test_what_the_work_wrote_by_itself_within_its_permit_is_promoted(
+    node: FakeNode, own: StudyDatabase
+) -> None:
+    node.decisions["released"] = make_restrict_decider(COLUMNS)
+    assert materialize(
+        node, define_self_writing_asset(own, build_frame()), resources=own.build_resources()
+    ).success
+    assert own.query("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
     # Its path is text as well.
-    again = returning(WrittenTable(str(own.scratch), "t"))
-    assert materialize(node, again, resources=own.resources()).success
+    again = define_returning_asset(WrittenTable(str(own.scratch), "t"))
+    assert materialize(node, again, resources=own.build_resources()).success
 
 
-def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own: Own) -> None:
-    assert not materialize(node, writing(own, frame(), "none"), resources=own.resources()).success
-    assert (node.actuations, node.discards) == ([], [])
+def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own: StudyDatabase) -> None:
+    assert not materialize(
+        node, define_self_writing_asset(own, build_frame(), "none"), resources=own.build_resources()
+    ).success
+    assert (node.materializations, node.discards) == ([], [])
     own.scratch.unlink()
-    result = materialize(node, returning(WrittenTable(own.scratch, "t")), resources=own.resources())
-    assert "does not exist" in failure(result, "released")[0]
+    result = materialize(
+        node, define_returning_asset(WrittenTable(own.scratch, "t")), resources=own.build_resources()
+    )
+    assert "does not exist" in get_step_failure(result, "released")[0]
 
 
 @pytest.mark.quick
-def test_an_ungoverned_asset_is_kept_in_the_same_way(node: FakeNode, own: Own) -> None:
-    node.otherwise = ungoverned
-    node.governs("*/other")
-    assert materialize(node, returning(frame()), resources=own.resources()).success
-    assert own.ask("SELECT count(*) FROM released") == [(3,)]
-    assert list(consumed(node, own)["time"]) == [1, 2, 3]
+def test_an_ungoverned_asset_is_kept_in_the_same_way(node: FakeNode, own: StudyDatabase) -> None:
+    node.otherwise = decide_ungoverned
+    node.set_governed_patterns("*/other")
+    assert materialize(node, define_returning_asset(build_frame()), resources=own.build_resources()).success
+    assert own.query("SELECT count(*) FROM released") == [(3,)]
+    assert list(read_released_asset(node, own)["time"]) == [1, 2, 3]
 
 
 def arrow_of(table: Any) -> Any:
@@ -116,24 +138,26 @@ def arrow_of(table: Any) -> Any:
 
 @pytest.mark.parametrize(("annotation", "kind"), [(pa.Table, pa.Table), (pl.DataFrame, pl.DataFrame)])
 def test_every_type_of_the_form_comes_back_as_it_was_written(
-    node: FakeNode, own: Own, annotation: Any, kind: type
+    node: FakeNode, own: StudyDatabase, annotation: Any, kind: type
 ) -> None:
-    assert materialize(node, returning(EVERY_TYPE), resources=own.resources()).success
-    read: Any = consumed(node, own, annotation)
+    assert materialize(node, define_returning_asset(EVERY_TYPE), resources=own.build_resources()).success
+    read: Any = read_released_asset(node, own, annotation)
     assert isinstance(read, kind)
     assert compute_table_digest(arrow_of(read)) == compute_table_digest(EVERY_TYPE)
 
 
-def test_a_table_without_rows_is_a_version(node: FakeNode, own: Own) -> None:
-    assert materialize(node, returning(EVERY_TYPE.slice(0, 0)), resources=own.resources()).success
-    assert consumed(node, own, pa.Table).num_rows == 0
+def test_a_table_without_rows_is_a_version(node: FakeNode, own: StudyDatabase) -> None:
+    assert materialize(
+        node, define_returning_asset(EVERY_TYPE.slice(0, 0)), resources=own.build_resources()
+    ).success
+    assert read_released_asset(node, own, pa.Table).num_rows == 0
 
 
-def test_rows_keep_their_order(node: FakeNode, own: Own) -> None:
+def test_rows_keep_their_order(node: FakeNode, own: StudyDatabase) -> None:
     """More than one group of DuckDB's rows, so that several threads write and read them."""
     rows = pa.table({"n": pa.array(range(300_000, 0, -1), pa.int32())})
-    assert materialize(node, returning(rows), resources=own.resources()).success
-    assert consumed(node, own, pa.Table).column("n").to_pylist() == list(range(300_000, 0, -1))
+    assert materialize(node, define_returning_asset(rows), resources=own.build_resources()).success
+    assert read_released_asset(node, own, pa.Table).column("n").to_pylist() == list(range(300_000, 0, -1))
 
 
 @pytest.mark.parametrize(
@@ -148,60 +172,66 @@ def test_rows_keep_their_order(node: FakeNode, own: Own) -> None:
     ],
 )
 def test_what_a_database_table_cannot_hold_is_refused_before_it_is_staged(
-    node: FakeNode, own: Own, table: Any, code: str
+    node: FakeNode, own: StudyDatabase, table: Any, code: str
 ) -> None:
-    text, metadata = failure(materialize(node, returning(table), resources=own.resources()), "released")
+    text, metadata = get_step_failure(
+        materialize(node, define_returning_asset(table), resources=own.build_resources()), "released"
+    )
     assert [cause["code"] for cause in metadata["comity/causes"]] == [code], text
-    assert not own.path.exists() or own.tables() == 0
+    assert not own.path.exists() or own.count_version_tables() == 0
 
 
 # Partitions
 
 
-def partitioned(node: FakeNode, own: Own, key: str, table: object) -> dg.ExecuteInProcessResult:
-    asset = returning(table, dg.StaticPartitionsDefinition(["a", "b", "it's", "c"]))
-    return materialize(node, asset, resources=own.resources(), partition=key)
+def partitioned(node: FakeNode, own: StudyDatabase, key: str, table: object) -> dg.ExecuteInProcessResult:
+    asset = define_returning_asset(table, dg.StaticPartitionsDefinition(["a", "b", "it's", "c"]))
+    return materialize(node, asset, resources=own.build_resources(), partition=key)
 
 
-def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(node: FakeNode, own: Own) -> None:
+def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(
+    node: FakeNode, own: StudyDatabase
+) -> None:
     for key in ("b", "it's", "a"):
-        assert partitioned(node, own, key, frame()).success
-    rows = own.ask("SELECT comity_partition, count(*) FROM released GROUP BY ALL ORDER BY ALL")
+        assert partitioned(node, own, key, build_frame()).success
+    rows = own.query("SELECT comity_partition, count(*) FROM released GROUP BY ALL ORDER BY ALL")
     assert rows == [("a", 3), ("b", 3), ("it's", 3)]
-    assert partitioned(node, own, "a", frame().head(1)).success
-    assert own.ask("SELECT count(*) FROM released WHERE comity_partition = 'a'") == [(1,)]
+    assert partitioned(node, own, "a", build_frame().head(1)).success
+    assert own.query("SELECT count(*) FROM released WHERE comity_partition = 'a'") == [(1,)]
     # A column that the others do not have.
-    assert partitioned(node, own, "c", frame(more=["x"] * 3)).success
-    assert own.ask("SELECT count(more) FROM released") == [(3,)]
+    assert partitioned(node, own, "c", build_frame(more=["x"] * 3)).success
+    assert own.query("SELECT count(more) FROM released") == [(3,)]
 
 
-def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) -> None:
+def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: StudyDatabase) -> None:
     assert partitioned(node, own, "a", pa.table({"n": pa.array([1], pa.int8())})).success
     assert partitioned(node, own, "b", pa.table({"n": pa.array(["x"])})).success
     with pytest.raises(duckdb.Error, match="Column n has different types"):
-        own.ask("SELECT * FROM released")
+        own.query("SELECT * FROM released")
     # Who asks Comity reads each as it was written.
     for key, value in (("a", 1), ("b", "x")):
-        kept = own.storage().load_current_table(AssetPartition(("released",), key))
+        kept = own.create_storage().load_current_table(AssetPartition(("released",), key))
         assert kept is not None
         assert kept.table.column("n").to_pylist() == [value]
 
 
-def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_partitions_than_a_view_shows_say_so(
+    own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.VIEW_PARTITIONS_MAX", 2)
-    storage = own.storage()
+    storage = own.create_storage()
     for key in "abc":
         slot = AssetPartition(("released",), key)
         storage.commit_version(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
     with pytest.raises(duckdb.Error, match="has more than 2 partitions"):
-        own.ask("SELECT * FROM released")
+        own.query("SELECT * FROM released")
     assert storage.load_current_table(AssetPartition(("released",), "b")) is not None
 
 
 # How it meets the rest
 
 
-def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: Own) -> None:
+def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: StudyDatabase) -> None:
     partner = dg.AssetSpec(
         ["clinic-south.example", "released"],
         metadata={"comity/asset": "clinic-south.example/released", "dagster/io_manager_key": "io_manager"},
@@ -211,26 +241,26 @@ def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: O
     def pooled(south: pd.DataFrame) -> pd.DataFrame:
         raise AssertionError
 
-    result = materialize(node, partner, pooled, select=["pooled"], resources=own.resources())
-    message = failure(result, "pooled")[0]
+    result = materialize(node, partner, pooled, select=["pooled"], resources=own.build_resources())
+    message = get_step_failure(result, "pooled")[0]
     assert "Cannot fetch" in message
     assert "no partner shares a file" in message
 
 
-def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: Own) -> None:
+def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: StudyDatabase) -> None:
     @dg.asset(io_manager_key="files")
     def released() -> pd.DataFrame:
-        return frame()
+        return build_frame()
 
     @dg.asset(io_manager_key="io_manager")
     def counted(released: pd.DataFrame) -> pd.DataFrame:
         return released.groupby("sex", as_index=False).size()
 
     files = GovernedFilesIOManager(base=str(own.path.parent / "files"))
-    result = materialize(node, released, counted, resources={**own.resources(), "files": files})
+    result = materialize(node, released, counted, resources={**own.build_resources(), "files": files})
     assert result.success
-    assert own.ask("SELECT * FROM counted ORDER BY ALL") == [(1, 2), (2, 1)]
-    inputs = materialized(result)["counted"]["comity/inputs"]
+    assert own.query("SELECT * FROM counted ORDER BY ALL") == [(1, 2), (2, 1)]
+    inputs = get_materialization_metadata(result)["counted"]["comity/inputs"]
     assert [each["asset"] for each in inputs] == ["clinic-north.example/released"]
 
 
@@ -262,28 +292,28 @@ except ConfigError as exc:
 
 
 @pytest.mark.quick
-def test_a_folder_that_cannot_be_written_is_named(own: Own) -> None:
+def test_a_folder_that_cannot_be_written_is_named(own: StudyDatabase) -> None:
     own.path.parent.mkdir()
     own.path.mkdir()
     with pytest.raises(FileError, match=own.path.stem):
-        own.storage().stage(RELEASED, own.storage().prepare(EVERY_TYPE))
+        own.create_storage().stage(RELEASED, own.create_storage().prepare(EVERY_TYPE))
 
 
 def test_a_table_that_is_larger_than_memory_allows_is_refused(
-    own: Own, monkeypatch: pytest.MonkeyPatch
+    own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    storage = own.storage()
+    storage = own.create_storage()
     storage.commit_version(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.FILE_BYTES_MAX", 10)
     with pytest.raises(FileError, match="limit of 10 bytes"):
         storage.load_current_table(RELEASED)
 
 
-def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: Path) -> None:
+def test_nothing_of_a_value_is_in_an_error_of_the_database(own: StudyDatabase, tmp_path: Path) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute("CREATE VIEW t AS SELECT CAST(x AS INTEGER) AS n FROM (VALUES ('secret-7')) v(x)")
     with pytest.raises(FileError) as caught:
-        own.storage().import_written_table(WrittenTable(own.scratch, "t"))
+        own.create_storage().import_written_table(WrittenTable(own.scratch, "t"))
     assert "secret-7" not in str(caught.value)
     assert caught.value.__cause__ is None
     assert list(tmp_path.iterdir()) == [own.scratch]
@@ -293,7 +323,7 @@ def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: P
 def test_what_the_page_shows_runs(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (Path(__file__).parents[3] / "docs/stores.md").read_text(encoding="utf-8")
     section = page.partition("\n## Comity's IO managers\n")[2]
-    code = definitions(governed=False) + section.partition("```python\n")[2].partition("```")[0]
+    code = read_example_definitions(governed=False) + section.partition("```python\n")[2].partition("```")[0]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     (tmp_path / "definitions.py").write_text(code, encoding="utf-8")

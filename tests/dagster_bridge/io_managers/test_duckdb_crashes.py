@@ -17,9 +17,9 @@ import pytest
 from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.input_asset import StoredAsset
-from duckdb_tables import Own, consumed
+from duckdb_tables import StudyDatabase, read_released_asset
 from fake_node import FakeNode
-from forking import WITHOUT_THREADS
+from fork_environment import SINGLE_THREADED_ENV
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
@@ -33,24 +33,24 @@ ROWS = 20_000
 STAGED, RECORDED = 9, 14
 """Calls after which a new version is staged, and recorded as well."""
 
-PROGRAM = str(Path(__file__).parents[2] / "support/mortal_database.py")
+PROGRAM = str(Path(__file__).parents[2] / "support/crashing_duckdb_writer.py")
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
-    return Own(tmp_path)
+def own(tmp_path: Path) -> StudyDatabase:
+    return StudyDatabase(tmp_path)
 
 
 class Writer:
     """A program that writes versions in processes that die."""
 
-    def __init__(self, own: Own, node: FakeNode) -> None:
+    def __init__(self, own: StudyDatabase, node: FakeNode) -> None:
         self.process = subprocess.Popen(
             [sys.executable, PROGRAM, str(own.path), str(node.home)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=WITHOUT_THREADS,
+            env=SINGLE_THREADED_ENV,
         )
 
     def write(
@@ -78,31 +78,33 @@ class Writer:
 
 
 @pytest.fixture
-def writer(own: Own, node: FakeNode) -> Iterator[Writer]:
+def writer(own: StudyDatabase, node: FakeNode) -> Iterator[Writer]:
     writer = Writer(own, node)
     with writer.process as process:
         yield writer
         process.kill()
 
 
-def shown(own: Own, rows: int = 1) -> int:
+def shown(own: StudyDatabase, rows: int = 1) -> int:
     """The number in the version that the view shows: all of its rows, and of no other version."""
-    ((number, count),) = own.ask("SELECT n, count(*) FROM released GROUP BY n")
+    ((number, count),) = own.query("SELECT n, count(*) FROM released GROUP BY n")
     assert count == rows
     return int(number)
 
 
-def read_by_a_consumer(own: Own, node: FakeNode, partition: str = "") -> int:
+def read_by_a_consumer(own: StudyDatabase, node: FakeNode, partition: str = "") -> int:
     """What whoever comes next reads, verified."""
     reader = AssetReader(gate=None, step=None, home=node.home)
-    found = reader.read_verified_version(StoredAsset("released", own.storage(), ("released",)), partition)
+    found = reader.read_verified_version(
+        StoredAsset("released", own.create_storage(), ("released",)), partition
+    )
     (value,) = set(found.content.table.column("n").to_pylist())
     return int(value)
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
-    node: FakeNode, own: Own, writer: Writer, when: str, *, thorough: bool
+    node: FakeNode, own: StudyDatabase, writer: Writer, when: str, *, thorough: bool
 ) -> None:
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
     assert writer.write(0, 0, when) == 0
@@ -122,15 +124,15 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
             finished += shown(own) != at
         assert read_by_a_consumer(own, node) == expected, at
         assert shown(own) == expected
-    assert set(consumed(node, own, pa.Table).column("n").to_pylist()) == {at}
+    assert set(read_released_asset(node, own, pa.Table).column("n").to_pylist()) == {at}
     assert deaths > 7
     # Some died after the record and before the new version stood in its place.
     assert finished > 2
-    assert own.tables() <= 3 + deaths
+    assert own.count_version_tables() <= 3 + deaths
 
 
 def test_of_partitions_that_are_written_together_each_is_as_its_record_says(
-    node: FakeNode, own: Own, writer: Writer, *, thorough: bool
+    node: FakeNode, own: StudyDatabase, writer: Writer, *, thorough: bool
 ) -> None:
     partitions = ("a", "b")
     assert writer.write(0, 0, "after", partitions=partitions) == 0
@@ -141,7 +143,7 @@ def test_of_partitions_that_are_written_together_each_is_as_its_record_says(
         expected |= {slot[1]: at for slot, said in node.ledger.items() if before[slot] != said}
         apart += len(set(expected.values())) > 1
         assert {each: read_by_a_consumer(own, node, each) for each in partitions} == expected, at
-        assert own.ask("SELECT comity_partition, n FROM released ORDER BY ALL") == sorted(expected.items())
+        assert own.query("SELECT comity_partition, n FROM released ORDER BY ALL") == sorted(expected.items())
         if ended == 0:
             break
         assert ended == -signal.SIGKILL
@@ -150,7 +152,7 @@ def test_of_partitions_that_are_written_together_each_is_as_its_record_says(
 
 
 def test_a_read_opens_the_database_as_often_however_many_writers_were_killed(
-    node: FakeNode, own: Own, writer: Writer, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, own: StudyDatabase, writer: Writer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened: list[Path] = []
     connect = duckdb_connection._connect
@@ -174,7 +176,7 @@ def test_a_read_opens_the_database_as_often_however_many_writers_were_killed(
 
 
 def test_whoever_is_killed_at_any_moment_leaves_whole_versions(
-    node: FakeNode, own: Own, writer: Writer, *, thorough: bool
+    node: FakeNode, own: StudyDatabase, writer: Writer, *, thorough: bool
 ) -> None:
     """Also within a statement or a commit, where no call of ours stands."""
     assert writer.write(0, 0, "moment", rows=ROWS) == 0

@@ -25,8 +25,15 @@ from comity.node.client.step_schemas import (
     StepResponse,
     WithheldData,
 )
-from dagster_runs import failure, materialize, materialized
-from fake_node import FakeNode, Refusal, execute, refused, restricted, ungoverned
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from fake_node import (
+    FakeNode,
+    ScriptedApiError,
+    decide_execute,
+    decide_refuse,
+    decide_ungoverned,
+    make_restrict_decider,
+)
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("permitting")]
 
@@ -54,7 +61,7 @@ def released() -> dg.AssetsDefinition:
 
 
 def first_cause(result: dg.ExecuteInProcessResult, step: str) -> str:
-    return failure(result, step)[1]["comity/causes"][0]["code"]
+    return get_step_failure(result, step)[1]["comity/causes"][0]["code"]
 
 
 class Places:
@@ -79,24 +86,27 @@ def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNo
     # As programs leave it that write a table in parts.
     (places.base / "released.parquet" / "part-0").mkdir(parents=True)
     result = materialize(node, released(), resources=places.resources())
-    assert "released.parquet, because a directory with that name exists" in failure(result, "released")[0]
-    assert node.actuations == []
+    assert (
+        "released.parquet, because a directory with that name exists"
+        in get_step_failure(result, "released")[0]
+    )
+    assert node.materializations == []
 
 
 def test_what_the_permit_withholds_is_never_written(node: FakeNode, places: Places) -> None:
-    node.otherwise = restricted(COLUMNS, two_per_site())
+    node.otherwise = make_restrict_decider(COLUMNS, two_per_site())
     result = materialize(node, released(), resources=places.resources(publish=["released"]))
     assert result.success
     written = places.base / "released.parquet"
     table = pq.read_table(written)
     assert table.to_pydict() == {"time": [5, 6, 7, 8], "sex": [1, 2, 1, 2]}
     assert b"inst" not in written.read_bytes()
-    (made,) = node.actuations
+    (made,) = node.materializations
     assert (made.asset, made.rows, made.columns) == ("clinic-north.example/released", 4, COLUMNS)
     assert made.digest == hashlib.sha256(written.read_bytes()).hexdigest()
     assert (made.size, made.media_type) == (written.stat().st_size, "application/vnd.apache.parquet")
     assert made.withheld == [WithheldData("min_group_rows", "inst", 2, ["4", "null"])]
-    metadata = materialized(result)["released"]
+    metadata = get_materialization_metadata(result)["released"]
     assert metadata["comity/outcome"] == "restrict"
     assert metadata["comity/content"] == "bound"
     assert metadata["comity/columns_withheld"] == ["inst"]
@@ -123,7 +133,7 @@ def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Pla
 
 def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
     def denied(form: StartRequest) -> StartResponse:
-        raise Refusal(409, "adverse_held", "a revocation is held")
+        raise ScriptedApiError(409, "adverse_held", "a revocation is held")
 
     node.starts = [denied]
     assert not materialize(node, released(), resources=places.resources()).success
@@ -144,13 +154,13 @@ def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
 def test_an_obligation_that_cannot_be_met_stops_the_write(
     node: FakeNode, places: Places, obligation: CodedReason, code: str
 ) -> None:
-    node.otherwise = restricted(COLUMNS, obligation)
+    node.otherwise = make_restrict_decider(COLUMNS, obligation)
     result = materialize(node, released(), resources=places.resources())
     assert first_cause(result, "released") == code
     assert not places.base.exists()
-    assert (node.actuations, node.discards) == ([], [])
+    assert (node.materializations, node.discards) == ([], [])
     # Only what the table has is known after the work alone.
-    assert len(node.said("/v1/starts", StartRequest)) == (code == "obligation_column_missing")
+    assert len(node.list_requests("/v1/starts", StartRequest)) == (code == "obligation_column_missing")
 
 
 def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: Places) -> None:
@@ -158,10 +168,10 @@ def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: P
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult()
 
-    node.otherwise = restricted(COLUMNS)
+    node.otherwise = make_restrict_decider(COLUMNS)
     result = materialize(node, made, resources=places.resources())
     assert first_cause(result, "released") == "restriction_not_enforceable"
-    assert materialized(result) == {}
+    assert get_materialization_metadata(result) == {}
 
 
 def test_a_result_without_a_value_is_not_bound(node: FakeNode, places: Places) -> None:
@@ -169,9 +179,9 @@ def test_a_result_without_a_value_is_not_bound(node: FakeNode, places: Places) -
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult(metadata={"by": "hand"})
 
-    metadata = materialized(materialize(node, made, resources=places.resources()))["released"]
+    metadata = get_materialization_metadata(materialize(node, made, resources=places.resources()))["released"]
     assert (metadata["comity/content"], metadata["by"]) == ("not bound", "hand")
-    assert [each.bound_by for each in node.actuations] == ["nothing"]
+    assert [each.bound_by for each in node.materializations] == ["nothing"]
 
 
 def pooling(source: dg.AssetSpec | dg.AssetsDefinition, seen: list[object]) -> dg.AssetsDefinition:
@@ -195,11 +205,11 @@ def test_an_input_is_verified_before_it_is_parsed_and_named_in_lineage(
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert result.success
     (read,) = node.reads
-    assert (read.asset, read.intent) == ("released", node.actuations[1].intent)
+    assert (read.asset, read.intent) == ("released", node.materializations[1].intent)
     file = (places.base / "released.parquet").read_bytes()
     assert (read.digest, read.size) == (hashlib.sha256(file).hexdigest(), len(file))
     assert base64.b64decode(read.sidecar) == (places.base / "released.parquet.comity").read_bytes()
-    assert materialized(result)["pooled"]["comity/inputs"] == [
+    assert get_materialization_metadata(result)["pooled"]["comity/inputs"] == [
         {"asset": "clinic-north.example/released", "partition": "", "actuation": "0" * 64}
     ]
     assert len(seen) == 1
@@ -224,7 +234,7 @@ def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
     parsed: list[bytes] = []
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = materialize(node, partner, pooling(partner, seen), resources=resources)
-    text, metadata = failure(result, "pooled")
+    text, metadata = get_step_failure(result, "pooled")
     assert re.search(r"clinic-north\.example/released \(.+\) was rejected: the bytes are not those", text)
     assert metadata["comity/outcome"] == "refuse"
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
@@ -253,7 +263,7 @@ def test_partners_get_no_version_with_what_vouches_for_the_next(
 ) -> None:
     """One that is promoted while the one before is read."""
     monkeypatch.setenv("COMITY_HOME", str(node.home))
-    node.governs("*")
+    node.set_governed_patterns("*")
     made, resources = released(), places.resources(publish=["released"])
     assert materialize(node, made, resources=resources).success
     shared = places.exchange / "clinic-north.example" / "released.parquet.comity"
@@ -280,7 +290,7 @@ def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
 ) -> None:
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     seen: list[object] = []
     assert read_as_partner(node, seen, resources).success
     assert node.reads[-1].intent == ""
@@ -293,7 +303,7 @@ def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
 def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: Places) -> None:
     def with_inputs(*governed: str) -> Any:
         def decide(form: StepRequest) -> StepResponse:
-            answer = execute(form)
+            answer = decide_execute(form)
             return StepResponse(
                 answer.intent,
                 answer.outcome,
@@ -305,7 +315,7 @@ def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: P
         return decide
 
     made = released()
-    node.decisions = {"released": ungoverned, "pooled": with_inputs()}
+    node.decisions = {"released": decide_ungoverned, "pooled": with_inputs()}
     assert materialize(node, made, pooling(made, []), resources=places.resources()).success
     assert node.reads == []
     made = released()
@@ -316,9 +326,9 @@ def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: P
 
 def test_a_refused_step_does_not_even_read_its_inputs(node: FakeNode, places: Places) -> None:
     made, seen = released(), list[object]()
-    node.decisions = {"released": execute, "pooled": refused}
+    node.decisions = {"released": decide_execute, "pooled": decide_refuse}
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
-    assert failure(result, "pooled")[1]["comity/outcome"] == "refuse"
+    assert get_step_failure(result, "pooled")[1]["comity/outcome"] == "refuse"
     assert (node.reads, seen) == ([], [])
 
 
@@ -363,7 +373,9 @@ def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places:
     result = materialize(node, made_of(frames), tags=tags, resources=places.resources())
     # In the event of each partition: with those of all in each, a run of many days would write more for each day.
     for number, key in enumerate(frames):
-        assert materialized(result)[f"visits[{key}]"]["comity/record"] == {key: f"{number:064x}"}
+        assert get_materialization_metadata(result)[f"visits[{key}]"]["comity/record"] == {
+            key: f"{number:064x}"
+        }
     for wrong in (frames["a"], {"a": frames["a"], "c": frames["b"]}, {}):
         result = materialize(node, made_of(wrong), tags=tags, resources=places.resources())
         assert first_cause(result, "visits") == "partitions_not_mapped"
@@ -388,16 +400,16 @@ def test_values_between_the_ops_of_a_graph_pass_and_its_asset_is_bound(
     result = materialize(node, made, counted, resources=places.resources())
     assert result.success
     assert pq.read_table(places.base / "counted.parquet").to_pydict() == {"rows": [6]}
-    assert materialized(result)["counted"]["comity/content"] == "bound"
+    assert get_materialization_metadata(result)["counted"]["comity/content"] == "bound"
 
 
 def test_csv_files_are_written_and_read(node: FakeNode, places: Places) -> None:
     made, seen = released(), list[pd.DataFrame]()
-    node.otherwise = restricted(["time", "sex"])
+    node.otherwise = make_restrict_decider(["time", "sex"])
     resources = places.resources(format="csv")
     assert materialize(node, made, pooling(made, seen), resources=resources).success
     assert (places.base / "released.csv").read_text().splitlines()[:2] == ["time,sex", "5,1"]
-    assert node.actuations[0].media_type == "text/csv"
+    assert node.materializations[0].media_type == "text/csv"
     assert seen[0]["time"].tolist() == [5, 6, 7, 8, 9, 10]
 
 
@@ -421,11 +433,11 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
     defs = dg.Definitions(assets=[made], resources=resources)
     assert len(defs.load_asset_value("released")) == 6
     assert (node.reads[-1].intent, node.reads[-1].asset) == ("", "released")
-    node.governs("elsewhere.example/**")
+    node.set_governed_patterns("elsewhere.example/**")
     before = len(node.reads)
     assert len(defs.load_asset_value("released")) == 6
     assert len(node.reads) == before
-    node.governs("*/released")
+    node.set_governed_patterns("*/released")
     file = places.base / "released.parquet"
     file.write_bytes(file.read_bytes() + b" ")
     with pytest.raises(ReadRefused, match="not those that were made"):
@@ -435,13 +447,13 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
 def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     node: FakeNode, places: Places
 ) -> None:
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     resources = places.resources(home=str(node.home))
     result = dg.materialize([released()], resources=resources, raise_on_error=False)
-    assert "were not passed to govern(defs)" in failure(result, "released")[0]
-    node.governs("*/patients")
+    assert "were not passed to govern(defs)" in get_step_failure(result, "released")[0]
+    node.set_governed_patterns("*/patients")
     assert dg.materialize([released()], resources=resources).success
-    node.governs("*/released")
+    node.set_governed_patterns("*/released")
     assert not dg.materialize([released()], resources=resources, raise_on_error=False).success
 
 
@@ -468,7 +480,7 @@ def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Place
     folder = places.exchange / "clinic-north.example"
     (folder / "released.csv").write_text("time\n1\n")
     result = read_as_partner(node, [], places.resources())
-    assert "one file for clinic-north.example/released, but found 2" in failure(result, "pooled")[0]
+    assert "one file for clinic-north.example/released, but found 2" in get_step_failure(result, "pooled")[0]
 
 
 def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Places) -> None:
@@ -476,10 +488,12 @@ def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Place
     def made() -> pd.DataFrame:
         return patients()
 
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     result = materialize(node, made, resources=places.resources())
     assert "cannot be used as a file name" in next(
-        failure(result, event.step_key or "")[0] for event in result.all_events if event.is_step_failure
+        get_step_failure(result, event.step_key or "")[0]
+        for event in result.all_events
+        if event.is_step_failure
     )
     assert not places.base.exists()
 
@@ -504,9 +518,11 @@ def test_a_multi_asset_that_yields_tables_is_bound(node: FakeNode, places: Place
         yield dg.Output(patients(), output_name="left")
         yield dg.Output(patients(), output_name="right")
 
-    node.otherwise = restricted(COLUMNS)
+    node.otherwise = make_restrict_decider(COLUMNS)
     result = materialize(node, pair, resources=places.resources())
-    assert {name: made["comity/columns_withheld"] for name, made in materialized(result).items()} == {
+    assert {
+        name: made["comity/columns_withheld"] for name, made in get_materialization_metadata(result).items()
+    } == {
         "left": ["inst"],
         "right": ["inst"],
     }

@@ -22,10 +22,10 @@ from comity.steps.storage.disk.asset_folder import STAGING_FOLDER, AssetFolder, 
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
-from dagster_runs import failure, materialize, materialized
-from duckdb_tables import frame
-from fake_node import FakeNode, Refusal, restricted, ungoverned
-from forking import WITHOUT_THREADS
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize
+from duckdb_tables import build_frame
+from fake_node import FakeNode, ScriptedApiError, decide_ungoverned, make_restrict_decider
+from fork_environment import SINGLE_THREADED_ENV
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -82,32 +82,32 @@ def returning(table: pd.DataFrame) -> dg.AssetsDefinition:
 
 
 def test_what_the_work_wrote_within_its_permit_is_promoted(node: FakeNode, own: Own) -> None:
-    result = materialize(node, writing(own, frame()), resources=own.resources())
+    result = materialize(node, writing(own, build_frame()), resources=own.resources())
     assert result.success
     assert own.file.read_bytes() == own.scratch.read_bytes()
-    (said,) = node.actuations
+    (said,) = node.materializations
     assert said.digest == hashlib.sha256(own.file.read_bytes()).hexdigest()
     assert (said.rows, said.columns) == (3, COLUMNS)
     assert own.staged() == []
-    assert materialized(result)["released"]["comity/content"] == "bound"
+    assert get_materialization_metadata(result)["released"]["comity/content"] == "bound"
 
 
 @pytest.mark.parametrize(
     ("table", "obligations", "code"),
     [
-        (frame(inst=[1, 2, 3]), (), "staged_column_not_permitted"),
-        (frame(), (SMALL,), "staged_rows_not_permitted"),
-        (frame()[["time"]], (SMALL,), "obligation_column_missing"),
+        (build_frame(inst=[1, 2, 3]), (), "staged_column_not_permitted"),
+        (build_frame(), (SMALL,), "staged_rows_not_permitted"),
+        (build_frame()[["time"]], (SMALL,), "obligation_column_missing"),
     ],
 )
 def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     node: FakeNode, own: Own, table: pd.DataFrame, obligations: tuple[CodedReason, ...], code: str
 ) -> None:
-    assert materialize(node, returning(frame()), resources=own.resources()).success
+    assert materialize(node, returning(build_frame()), resources=own.resources()).success
     before = own.file.read_bytes()
-    node.decisions["released"] = restricted(COLUMNS, *obligations)
+    node.decisions["released"] = make_restrict_decider(COLUMNS, *obligations)
     result = materialize(node, writing(own, table), resources=own.resources())
-    text, metadata = failure(result, "released")
+    text, metadata = get_step_failure(result, "released")
     assert "was discarded" in text
     assert [cause["code"] for cause in metadata["comity/causes"]] == [code]
     (said,) = node.discards
@@ -115,19 +115,19 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert said.digest == hashlib.sha256(own.scratch.read_bytes()).hexdigest()
     assert own.file.read_bytes() == before
     assert own.staged() == []
-    assert len(node.actuations) == 1
+    assert len(node.materializations) == 1
 
 
 def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Own) -> None:
     small = CodedReason("min_group_rows", {"column": "inst", "rows": 2})
-    node.decisions["released"] = restricted(COLUMNS, small)
-    result = materialize(node, writing(own, frame()), resources=own.resources())
-    assert "The step was not started" in failure(result, "released")[0]
-    frame().to_parquet(own.scratch)
+    node.decisions["released"] = make_restrict_decider(COLUMNS, small)
+    result = materialize(node, writing(own, build_frame()), resources=own.resources())
+    assert "The step was not started" in get_step_failure(result, "released")[0]
+    build_frame().to_parquet(own.scratch)
     untyped = dg.asset(name="released")(lambda: WrittenFile(own.scratch))
-    text, _ = failure(materialize(node, untyped, resources=own.resources()), "released")
+    text, _ = get_step_failure(materialize(node, untyped, resources=own.resources()), "released")
     assert "on column 'inst' and also withholds that column" in text
-    assert (node.actuations, own.file.exists()) == ([], False)
+    assert (node.materializations, own.file.exists()) == ([], False)
 
 
 def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None:
@@ -135,8 +135,10 @@ def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None
         data = own.scratch.read_bytes()
         own.scratch.write_bytes(data[:20] + b"\0" * 40 + data[60:])
 
-    result = materialize(node, writing(own, frame(), spoil), resources=own.resources())
-    assert [cause["code"] for cause in failure(result, "released")[1]["comity/causes"]] == ["not_a_table"]
+    result = materialize(node, writing(own, build_frame(), spoil), resources=own.resources())
+    assert [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]] == [
+        "not_a_table"
+    ]
     assert len(node.discards) == 1
     assert not own.file.exists()
 
@@ -152,8 +154,10 @@ def test_staged_bytes_that_somebody_changed_are_discarded(
         return staged
 
     monkeypatch.setattr(FilesStorage, "stage", tampering)
-    result = materialize(node, returning(frame()), resources=own.resources())
-    assert [c["code"] for c in failure(result, "released")[1]["comity/causes"]] == ["staged_bytes_changed"]
+    result = materialize(node, returning(build_frame()), resources=own.resources())
+    assert [c["code"] for c in get_step_failure(result, "released")[1]["comity/causes"]] == [
+        "staged_bytes_changed"
+    ]
     assert (len(node.discards), own.file.exists(), own.staged()) == (1, False, [])
 
 
@@ -167,8 +171,10 @@ def test_code_that_changed_since_the_step_asked_makes_nothing(
     def edit() -> None:
         (code / "work.py").write_text("one = 2\n")
 
-    result = materialize(node, writing(own, frame(), edit), resources=own.resources(), code_root=code)
-    assert [c["code"] for c in failure(result, "released")[1]["comity/causes"]] == ["context_drifted"]
+    result = materialize(node, writing(own, build_frame(), edit), resources=own.resources(), code_root=code)
+    assert [c["code"] for c in get_step_failure(result, "released")[1]["comity/causes"]] == [
+        "context_drifted"
+    ]
     assert (len(node.discards), own.file.exists()) == (1, False)
 
 
@@ -177,28 +183,28 @@ def test_what_cannot_be_recorded_is_discarded_all_the_same(
     node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch, status: int, failed: str
 ) -> None:
     def refuse(self: FakeNode, form: Any) -> Any:
-        raise Refusal(status, "no_quorum" if status == 503 else "start_unknown")
+        raise ScriptedApiError(status, "no_quorum" if status == 503 else "start_unknown")
 
     monkeypatch.setattr(FakeNode, "_discard", refuse)
-    node.decisions["released"] = restricted(COLUMNS)
-    result = materialize(node, writing(own, frame(inst=[1, 2, 3])), resources=own.resources())
+    node.decisions["released"] = make_restrict_decider(COLUMNS)
+    result = materialize(node, writing(own, build_frame(inst=[1, 2, 3])), resources=own.resources())
     assert not result.success
-    outcome = failure(result, "released")[1]["comity/outcome"]
+    outcome = get_step_failure(result, "released")[1]["comity/outcome"]
     assert outcome == ("refuse" if failed == "WriteRefused" else "unavailable")
     assert (own.staged(), own.file.exists()) == ([], False)
 
 
 @pytest.mark.quick
 def test_of_a_file_that_was_not_written_nothing_is_recorded(node: FakeNode, own: Own) -> None:
-    result = materialize(node, writing(own, frame(), own.scratch.unlink), resources=own.resources())
-    assert "does not exist" in failure(result, "released")[0]
-    assert (node.actuations, node.discards) == ([], [])
+    result = materialize(node, writing(own, build_frame(), own.scratch.unlink), resources=own.resources())
+    assert "does not exist" in get_step_failure(result, "released")[0]
+    assert (node.materializations, node.discards) == ([], [])
 
 
 @pytest.mark.quick
 def test_an_ungoverned_asset_may_be_written_by_its_function_too(node: FakeNode, own: Own) -> None:
-    node.otherwise = ungoverned
-    assert materialize(node, writing(own, frame()), resources=own.resources()).success
+    node.otherwise = decide_ungoverned
+    assert materialize(node, writing(own, build_frame()), resources=own.resources()).success
     assert own.file.read_bytes() == own.scratch.read_bytes()
 
 
@@ -286,7 +292,7 @@ class Nursery:
 def nursery(node: FakeNode, own: Own) -> Iterator[Nursery]:
     command = [sys.executable, "-c", NURSERY, str(own.base), str(node.home)]
     with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=WITHOUT_THREADS
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=SINGLE_THREADED_ENV
     ) as process:
         yield Nursery(process)
         assert process.stdin is not None
@@ -317,7 +323,7 @@ def read_by_a_consumer(own: Own, node: FakeNode) -> int:
     result = materialize(
         node, made, consumer, select=["consumer"], resources=resources, unbound_writes="allow"
     )
-    assert result.success, failure(result, "consumer")
+    assert result.success, get_step_failure(result, "consumer")
     return seen[0]
 
 

@@ -21,8 +21,8 @@ from comity.steps.enforcement.restriction import _restrict_whole_table
 from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches
 from comity.steps.tables.arrow import serialize_table
-from dagster_runs import failure, materialize
-from fake_node import FakeNode, restricted
+from dagster_runs import get_step_failure, materialize
+from fake_node import FakeNode, make_restrict_decider
 
 pytestmark = [
     pytest.mark.slow,
@@ -85,7 +85,7 @@ def made(node: FakeNode, folder: Path, value: Any, manager: Any = None) -> Any:
 
 @pytest.mark.parametrize("giver", GIVERS)
 def test_a_large_table_is_restricted_as_a_small_one(node: FakeNode, tmp_path: Path, giver: str) -> None:
-    node.otherwise = restricted(["time", "ward"], *GROUPS)
+    node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
     assert made(node, tmp_path, GIVERS[giver](TABLE)).success
     permitted = execute_permit(node)
     expected = _restrict_whole_table(TABLE, permitted)
@@ -94,7 +94,7 @@ def test_a_large_table_is_restricted_as_a_small_one(node: FakeNode, tmp_path: Pa
     assert (
         pq.read_table(file).replace_schema_metadata(None).equals(expected.table.replace_schema_metadata(None))
     )
-    (said,) = node.actuations
+    (said,) = node.materializations
     assert (said.digest, said.size) == (hashlib.sha256(file.read_bytes()).hexdigest(), file.stat().st_size)
     assert said.rows == expected.table.num_rows
     assert sorted(said.withheld, key=str) == sorted(expected.withheld, key=str)
@@ -119,7 +119,7 @@ def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNo
     write = written(tmp_path)
     assert made(node, tmp_path, write(TABLE)).success
     assert (tmp_path / "own" / "released.parquet").read_bytes() == (tmp_path / "scratch.parquet").read_bytes()
-    node.otherwise = restricted(
+    node.otherwise = make_restrict_decider(
         ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 660})
     )
     for table, code in (
@@ -127,9 +127,9 @@ def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNo
         (TABLE.select(["time", "ward"]), "staged_rows_not_permitted"),
     ):
         result = made(node, tmp_path, write(table))
-        assert [each["code"] for each in failure(result, "released")[1]["comity/causes"]] == [code]
+        assert [each["code"] for each in get_step_failure(result, "released")[1]["comity/causes"]] == [code]
     large = TABLE.select(["ward", "time"]).replace_schema_metadata({"note": "ANNA"})
-    node.otherwise = restricted(
+    node.otherwise = make_restrict_decider(
         ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 4})
     )
     assert made(node, tmp_path, write(large)).success
@@ -146,23 +146,25 @@ def test_a_query_with_other_rows_the_second_time_is_not_written(node: FakeNode, 
         return frame.with_columns(site=pl.int_range(0, frame.height) // (100 if len(rounds) < 3 else 99))
 
     query = pl.from_arrow(TABLE).lazy().map_batches(shuffled)
-    node.otherwise = restricted(["time"], CodedReason("min_group_rows", {"column": "site", "rows": 100}))
+    node.otherwise = make_restrict_decider(
+        ["time"], CodedReason("min_group_rows", {"column": "site", "rows": 100})
+    )
     result = made(node, tmp_path, query)
-    assert [each["code"] for each in failure(result, "released")[1]["comity/causes"]] == [
+    assert [each["code"] for each in get_step_failure(result, "released")[1]["comity/causes"]] == [
         "staged_rows_not_permitted"
     ]
     assert not list((tmp_path / "own").rglob("*.parquet*"))
 
 
 def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = restricted(["time", "ward"], *GROUPS)
+    node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
     for give in GIVERS.values():
         assert made(node, tmp_path, give(TABLE), manager).success
     expected = _restrict_whole_table(TABLE, execute_permit(node)).table
     with duckdb.connect(str(tmp_path / "own.duckdb"), read_only=True) as connection:
         assert connection.table("released").to_arrow_table().equals(expected.replace_schema_metadata(None))
-    said = {(each.media_type, each.digest, each.rows) for each in node.actuations}
+    said = {(each.media_type, each.digest, each.rows) for each in node.materializations}
     assert len(said) == 1
     assert said.pop()[::2] == ("application/vnd.comity.table.v2", expected.num_rows)
 
@@ -192,7 +194,7 @@ def test_a_large_table_is_read_as_it_is_asked_for(node: FakeNode, tmp_path: Path
     after.__annotations__ = {"released": kind}
     asset = dg.asset(after, ins={"released": dg.AssetIn(metadata={"columns": ["time", "site"]})})
     result = materialize(node, released, asset, resources={"io_manager": manager})
-    assert result.success, failure(result, "after")
+    assert result.success, get_step_failure(result, "after")
     assert seen[0] is kind
     found = pq.read_table(tmp_path / "own" / "after.parquet").replace_schema_metadata(None)
     assert found.equals(TABLE.select(["time", "site"]))

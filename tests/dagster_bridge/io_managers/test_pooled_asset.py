@@ -10,12 +10,21 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from comity.dagster_bridge.introspection.internals import get_op_function
 from comity.node.launching.ticket_tags import TICKET_TAG
 from comity.protocol.errors import ConfigError
-from fake_node import execute
-from launching import launching
-from pooling import TOTAL, WARDS, asked, offer, officer, study, terms, visits
-from studies import INSTITUTE, NORTH, SOUTH, studies
+from fake_node import decide_execute
+from launch_gate_project import open_launch_queue
+from pooling_study import (
+    TOTAL_SQL,
+    WARDS_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_officer_options,
+    create_pooling_study,
+    get_latest_question,
+    offer_table,
+)
+from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness
 
-SQL = WARDS.format("visits")
+SQL = WARDS_SQL.format("visits")
 
 
 def run(assets, home, folder, *, tags=None, **options):
@@ -38,7 +47,7 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
     wards = pooled_asset("wards", SQL, sites=[NORTH, SOUTH], wait_max_s=0, retry_policy=dg.RetryPolicy())
     total = pooled_asset(
         "total",
-        TOTAL.format("visits"),
+        TOTAL_SQL.format("visits"),
         partial=True,
         wait_max_s=0,
         io_manager_key="duckdb",
@@ -54,10 +63,10 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
         "north_example/answers",
         "south_example/answers",
     }
-    with studies() as here:
-        institute, north, south = study(here, terms("visits"))
-        offer(north, institute, "visits", visits(east=40), "--approval", "officer")
-        offer(south, institute, "visits", visits(east=20))
+    with run_study_harness() as here:
+        institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
+        offer_table(north, institute, "visits", build_visits_table(east=40), "--approval", "officer")
+        offer_table(south, institute, "visits", build_visits_table(east=20))
         deferred = run([wards], institute.home, tmp_path)
         assert deferred.retry_attempts_for_node("wards") == 1
         assert failure(deferred).metadata["comity/outcome"].value == "defer"
@@ -66,11 +75,11 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
         north.comity(
             "release",
             "approve",
-            asked(north, "visits")["answer_asset"],
+            get_latest_question(north, "visits")["answer_asset"],
             "--to",
             INSTITUTE,
             "--yes",
-            *officer(north),
+            *create_officer_options(north),
         )
         result = run([wards, total, paper], institute.home, tmp_path)
         assert result.success, failure(result)
@@ -78,9 +87,13 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
         assert made.metadata["comity/sites"].value == {NORTH: "answered", SOUTH: "answered"}
         assert made.metadata["comity/cuts"].value == {NORTH: None, SOUTH: None}
         # Two pooled assets, each with its figures, and the paper.
-        assert len(institute.records("home", "actuation")) == 5
+        assert len(institute.list_records("home", "actuation")) == 5
         for name in ("wards", "paper"):
-            assert institute.version(name, "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+            assert institute.get_latest_version(name, "study")["governance"]["owners"] == [
+                INSTITUTE,
+                NORTH,
+                SOUTH,
+            ]
 
 
 @pytest.mark.mostly_slow(4)
@@ -141,11 +154,11 @@ GOVERN
 
 @pytest.mark.slow
 def test_the_launch_gate_asks_only_for_the_other_assets(node, tmp_path):
-    node.otherwise = execute
-    node.governs("*/**")
-    with launching(tmp_path, node, definitions=LAUNCHED) as queue:
+    node.otherwise = decide_execute
+    node.set_governed_patterns("*/**")
+    with open_launch_queue(tmp_path, node, definitions=LAUNCHED) as queue:
         runs = [queue.submit("a", "b", "other"), queue.submit("a")]
-        queue.turn()
+        queue.run_daemon_iterations()
         (form,) = node.launches
         assert ([unit.step for unit in form.steps], form.later) == (["other"], [])
-        assert sorted(queue.launched) == sorted(runs)
+        assert sorted(queue.launched_run_ids) == sorted(runs)

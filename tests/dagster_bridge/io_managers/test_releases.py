@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import approver, equip
+from api_calls import create_approver, publish_automation_credential
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.failures import WriteRefused
 from comity.node.api.app import build_starlette_app
@@ -23,10 +23,10 @@ from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.partner_copies import PartnerCopies
 from comity.steps.storage.exchange.settings import parse_shared_locations
-from command_line import comity
-from dagster_runs import materialized
-from houses import RunningHouse, found, inhabited
-from world import COLUMNS, INSTITUTE, NORTH, SOUTH, policy_body
+from command_line import run_comity
+from dagster_runs import get_materialization_metadata
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from memory_coalition import COLUMNS, INSTITUTE, NORTH, SOUTH, build_policy_body
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -44,7 +44,9 @@ def reading(read: pd.DataFrame) -> pd.DataFrame:
 class Clinic:
     """Two assets of one member, under a real node."""
 
-    def __init__(self, place: Path, house: RunningHouse, instance: dg.DagsterInstance, exchange: Any) -> None:
+    def __init__(
+        self, place: Path, house: InProcessNode, instance: dg.DagsterInstance, exchange: Any
+    ) -> None:
         govern(dg.Definitions(assets=[table, reading]), home=house.home.path, purpose="care", wait_max_s=20.0)
         self.house, self.instance, self.place = house, instance, place
         self.shares(exchange)
@@ -69,12 +71,12 @@ class Clinic:
         result = await trio.to_thread.run_sync(call)
         assert result.success
         logs = [each.user_message for each in self.instance.all_logs(result.run_id)]
-        return list(materialized(result).values())[-1], [
+        return list(get_materialization_metadata(result).values())[-1], [
             each for each in logs if "not copied to some or all partners" in each
         ]
 
     async def why(self) -> list[str]:
-        said = await self.house.ask(lambda client: client.get_explanation("plain/table"), "reader")
+        said = await self.house.call_api(lambda client: client.get_explanation("plain/table"), "reader")
         return [each["message"] for each in said["refused"]]
 
 
@@ -124,11 +126,11 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
 async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) -> None:
     """South may have the data at once, the institute when its people have agreed, and so may a shared folder."""
     releases = (Release("plain", (SOUTH,)), Release("plain", (INSTITUTE,), ("data-protection-officer",)))
-    homes = found(place, (NORTH, SOUTH, INSTITUTE), policy=policy_body(releases=releases))
+    homes = create_coalition(place, (NORTH, SOUTH, INSTITUTE), policy=build_policy_body(releases=releases))
     file = Path(NORTH, "plain", "table.parquet")
     each = {SOUTH: str(place / "south"), INSTITUTE: str(place / "institute")}
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         with dg.DagsterInstance.ephemeral() as instance:
             clinic = Clinic(place, houses[NORTH], instance, each)
             made, logs = await clinic.run(table)
@@ -145,9 +147,11 @@ async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) ->
             # A read makes the copy as soon as it is released, and not before.
             await clinic.run(reading)
             assert not (place / "all").exists()
-            held = await approver(houses[NORTH], place / "officer.pem", "data-protection-officer")
+            held = await create_approver(houses[NORTH], place / "officer.pem", "data-protection-officer")
             key = ("--key", place / "officer.pem", "--credential", held, "--home", homes[NORTH].path)
-            approve = partial(comity, "release", "approve", f"{NORTH}/plain/table", "--to", INSTITUTE, *key)
+            approve = partial(
+                run_comity, "release", "approve", f"{NORTH}/plain/table", "--to", INSTITUTE, *key
+            )
             await trio.to_thread.run_sync(approve)
             await clinic.run(reading)
             assert (place / "all" / file).read_bytes() == (

@@ -10,7 +10,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from api_calls import solo, step, submit, submit_record
+from api_calls import build_step_request, run_solo_node, submit_record, submit_step
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.govern import warn_about_misspelled_publish
 from comity.dagster_bridge.introspection.asset_facts import iter_output_specs
@@ -28,11 +28,11 @@ from comity.node.signing.approvals_and_tickets import sign_approval
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
-from dagster_runs import failure, materialized, run_beside
-from fake_node import FakeNode, execute, fake_home
-from houses import RunningHouse, hand_of
-from launching import launching
-from world import RULES, policy_body
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize_in_thread
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
+from in_process_nodes import InProcessNode, create_signing_context
+from launch_gate_project import open_launch_queue
+from memory_coalition import RULES, build_policy_body
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -131,26 +131,26 @@ def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
 
 @pytest.mark.slow
 async def test_policy_wants_more_for_what_cannot_be_taken_back(place: Path) -> None:
-    async with solo(place, policy=policy_body(RULES + CAREFUL)) as house:
+    async with run_solo_node(place, policy=build_policy_body(RULES + CAREFUL)) as house:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
             name = f"plain/{'kept' if reversible else 'lost'}"
-            form = step(name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=0.5)
-            answer = await submit(house, form)
+            form = build_step_request(name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=0.5)
+            answer = await submit_step(house, form)
             causes = [] if reversible else ["cannot_be_taken_back"]
             assert (answer.outcome, [cause.code for cause in answer.causes]) == (outcome, causes)
 
 
-async def approved(house: RunningHouse, place: Path, intent: str) -> None:
+async def approved(house: InProcessNode, place: Path, intent: str) -> None:
     """A data protection officer approves, with an own key."""
     create_key(place / "own.pem")
     officer, public = ("data-protection-officer",), place / "own.pub.json"
     wish = CredentialOptions(
         "officer/1", "person", officer, public=public, actions=("approve",), assets=("**",)
     )
-    hand = hand_of(house.home)
+    hand = create_signing_context(house.home)
     credential, _ = sign_credential(hand, wish)
     await submit_record(house, credential)
-    shown = await house.ask(lambda client: client.get_record(intent), "reader")
+    shown = await house.call_api(lambda client: client.get_record(intent), "reader")
     holder = hand.load_holder_identity(place / "own.pem", credential)
     record = sign_approval(holder, decode_record(base64.b64decode(shown["record"])), hours=1)
     await submit_record(house, record)
@@ -170,23 +170,26 @@ async def test_what_nothing_takes_back_waits_for_a_person_in_dagster(place: Path
     def numbers() -> pd.DataFrame:
         return pd.DataFrame({"n": [1]})
 
-    async with solo(place, policy=policy_body(RULES_TEMPLATE)) as house:
+    async with run_solo_node(place, policy=build_policy_body(RULES_TEMPLATE)) as house:
         io_manager = GovernedFilesIOManager(base=str(place / "own"), home=str(house.home.path))
         assets, resources = [letters, numbers], {"io_manager": io_manager}
         defs = dg.Definitions(assets=assets, resources=resources)
         govern(defs, home=house.home.path, purpose="care", wait_max_s=1.0)
 
         async def run() -> dg.ExecuteInProcessResult:
-            return await run_beside(assets, resources=resources)
+            return await materialize_in_thread(assets, resources=resources)
 
         first = await run()
-        assert (set(materialized(first)), sent) == ({"plain/numbers"}, [])
-        _, said = failure(first, "plain__letters")
+        assert (set(get_materialization_metadata(first)), sent) == ({"plain/numbers"}, [])
+        _, said = get_step_failure(first, "plain__letters")
         assert [cause["code"] for cause in said["comity/causes"]] == ["cannot_be_taken_back"]
         assert [need["parameters"] for need in said["comity/needs"]] == [{"class": "data-protection-officer"}]
         await approved(house, place, said["comity/intent"])
         second = await run()
-        assert (set(materialized(second)), sent) == ({"plain/numbers", "plain/letters"}, ["to the clinics"])
+        assert (set(get_materialization_metadata(second)), sent) == (
+            {"plain/numbers", "plain/letters"},
+            ["to the clinics"],
+        )
 
 
 DEFINITIONS = """
@@ -208,12 +211,12 @@ GOVERN
 
 @pytest.mark.slow
 def test_a_launch_and_its_step_say_the_same(tmp_path: Path) -> None:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as node:
-        node.governs("*/**")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
+        node.set_governed_patterns("*/**")
         text = DEFINITIONS.replace("BASE", str(tmp_path / "own"))
-        with launching(tmp_path, node, definitions=text) as made:
+        with open_launch_queue(tmp_path, node, definitions=text) as made:
             made.submit("a", "other")
-            made.turn()
+            made.run_daemon_iterations()
             (form,) = node.launches
             (a,), (other,) = (unit.outputs for unit in sorted(form.steps, key=lambda unit: unit.step))
             assert (a.reversible, a.external_effect) == (True, False)

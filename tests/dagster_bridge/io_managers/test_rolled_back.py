@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import VerificationRequest
 from comity.protocol.bodies.governance import Release
@@ -20,10 +20,10 @@ from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.steps.storage.disk.asset_folder import list_earlier_versions
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.files.storage import FilesStorage
-from dagster_runs import failure, materialized, run_beside
-from houses import RunningHouse
-from s3_server import bucket, s3_server
-from world import NORTH, policy_body
+from dagster_runs import get_materialization_metadata, get_step_failure, materialize_in_thread
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH, build_policy_body
+from s3_server import create_bucket, run_s3_server
 
 pytestmark = [
     pytest.mark.slow,
@@ -34,7 +34,7 @@ pytestmark = [
 class Pipeline:
     """`plain/a`, whose values the test gives, and `plain/b`, which counts what it reads."""
 
-    def __init__(self, house: RunningHouse, base: Path, **options: Any) -> None:
+    def __init__(self, house: InProcessNode, base: Path, **options: Any) -> None:
         self.base = base
         self.values = [1]
         self.passes = True
@@ -68,14 +68,14 @@ class Pipeline:
             selection = dg.AssetSelection.checks(dg.AssetCheckKey(dg.AssetKey(["plain", "a"]), "plausible"))
         else:
             selection = dg.AssetSelection.assets(*(dg.AssetKey(["plain", n]) for n in names)).without_checks()
-        return await run_beside(self.parts, selection=selection, resources=self.resources)
+        return await materialize_in_thread(self.parts, selection=selection, resources=self.resources)
 
     async def make(self, *values: int) -> str:
         """Make `plain/a` of these values. Answers with the actuation."""
         self.values = list(values)
         result = await self.run("a")
         assert result.success
-        record: str = materialized(result)["plain/a"]["comity/record"]
+        record: str = get_materialization_metadata(result)["plain/a"]["comity/record"]
         return record
 
     def on_disk(self) -> list[int]:
@@ -86,14 +86,14 @@ class Pipeline:
             return connection.execute(sql).fetchall()
 
 
-async def fail(house: RunningHouse, version: str) -> None:
+async def fail(house: InProcessNode, version: str) -> None:
     form = VerificationRequest(version, "failed")
-    said = await house.ask(lambda client: client.publish_verification(form), "operator")
+    said = await house.call_api(lambda client: client.publish_verification(form), "operator")
     assert said.counts
 
 
 async def test_a_rolled_back_version_is_replaced_by_the_one_before(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         first = await pipeline.make(1)
         second = await pipeline.make(2)
@@ -102,7 +102,7 @@ async def test_a_rolled_back_version_is_replaced_by_the_one_before(place: Path) 
         result = await pipeline.run("b")
         assert result.success
         assert (pipeline.read, pipeline.on_disk()) == ([[1]], [1])
-        inputs = materialized(result)["plain/b"]["comity/inputs"]
+        inputs = get_materialization_metadata(result)["plain/b"]["comity/inputs"]
         assert [each["actuation"] for each in inputs] == [first]
         # The next one is made over the one that stands, and that is what comes back when it fails, too.
         third = await pipeline.make(3)
@@ -112,10 +112,10 @@ async def test_a_rolled_back_version_is_replaced_by_the_one_before(place: Path) 
 
 
 async def test_partners_get_the_version_that_was_put_back_if_it_is_released(place: Path) -> None:
-    policy = policy_body(releases=(Release("plain", ("*",)),))
-    with s3_server() as options:
-        shared = BucketExchange(*vars(bucket(options, "study")).values())
-        async with solo(place, policy=policy) as house:
+    policy = build_policy_body(releases=(Release("plain", ("*",)),))
+    with run_s3_server() as options:
+        shared = BucketExchange(*vars(create_bucket(options, "study")).values())
+        async with run_solo_node(place, policy=policy) as house:
             given = {"exchange": shared.address, "exchange_options": shared.options, "publish": ["plain/a"]}
             pipeline = Pipeline(house, place / "own", **given)
             first, second = [await pipeline.make(number) for number in (1, 2)]
@@ -134,7 +134,7 @@ async def test_partners_get_the_version_that_was_put_back_if_it_is_released(plac
 async def test_a_writer_that_was_late_replaces_no_later_version(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
         late: list[Callable[[], None]] = []
@@ -157,7 +157,7 @@ async def test_a_writer_that_was_late_replaces_no_later_version(
 
 async def test_the_next_write_is_over_the_version_that_stands(place: Path) -> None:
     """Nobody read in between, and the store keeps one version before: that has to be the one that stands."""
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own", versions=1)
         await pipeline.make(1)
         await fail(house, await pipeline.make(2))
@@ -167,7 +167,7 @@ async def test_the_next_write_is_over_the_version_that_stands(place: Path) -> No
 
 
 async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
         second = await pipeline.make(2)
@@ -175,7 +175,7 @@ async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
             kept.unlink()
         await fail(house, second)
         result = await pipeline.run("b")
-        text, _ = failure(result, "plain__b")
+        text, _ = get_step_failure(result, "plain__b")
         assert "was rolled back" in text
         assert pipeline.read == []
         await pipeline.make(3)
@@ -184,13 +184,13 @@ async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
 
 
 async def test_a_check_that_failed_bars_its_version_until_it_passes(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
         pipeline.passes = False
         await pipeline.run(check=True)
         result = await pipeline.run("b")
-        text, metadata = failure(result, "plain__b")
+        text, metadata = get_step_failure(result, "plain__b")
         assert "observation_failed" in {cause["code"] for cause in metadata["comity/causes"]}
         assert "plain/a, generation 1, check plausible" in text
         pipeline.passes = True
@@ -200,17 +200,19 @@ async def test_a_check_that_failed_bars_its_version_until_it_passes(place: Path)
 
 
 async def test_a_table_is_lineage_and_one_that_was_changed_is_refused(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "study.duckdb")
         first = await pipeline.make(1, 2)
         result = await pipeline.run("b")
         assert result.success
-        assert [entry["actuation"] for entry in materialized(result)["plain/b"]["comity/inputs"]] == [first]
-        shown = await house.ask(lambda client: client.get_lineage("plain/b"), "reader")
+        assert [
+            entry["actuation"] for entry in get_materialization_metadata(result)["plain/b"]["comity/inputs"]
+        ] == [first]
+        shown = await house.call_api(lambda client: client.get_lineage("plain/b"), "reader")
         assert {row["media_type"] for row in shown["actuations"]} == {"application/vnd.comity.table.v1"}
         ((name,),) = pipeline.do("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
         pipeline.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")
-        _, metadata = failure(await pipeline.run("b"), "plain__b")
+        _, metadata = get_step_failure(await pipeline.run("b"), "plain__b")
         assert "content_changed" in {cause["code"] for cause in metadata["comity/causes"]}
         assert pipeline.read == [[1, 2]]
         pipeline.do(f"UPDATE comity_versions.{name} SET n = 1 WHERE n = 7")

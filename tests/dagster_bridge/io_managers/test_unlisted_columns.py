@@ -11,14 +11,14 @@ import pandas as pd
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from dagster_runs import materialize
-from fake_node import FakeNode, execute
+from fake_node import FakeNode, decide_execute
 
 
 def test_a_column_that_nobody_has_listed_is_named_in_the_runs_log(node: FakeNode, tmp_path: Path) -> None:
     """The permit covers what the policy lists, and the rest is not written."""
 
     def decide(form: StepRequest) -> StepResponse:
-        answer = execute(form)
+        answer = decide_execute(form)
         outputs = [dataclasses.replace(each, columns=["n"]) for each in answer.outputs]
         return dataclasses.replace(answer, outputs=outputs)
 

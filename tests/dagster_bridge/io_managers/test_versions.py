@@ -35,9 +35,9 @@ from comity.steps.storage.generations import parse_generation
 from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.interfaces import AssetPartition, FileError, Storage
 from dagster_runs import materialize
-from duckdb_tables import returning
-from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
-from sidecars import sidecar
+from duckdb_tables import define_returning_asset
+from fake_node import MEMBER, FakeNode, create_fake_node_directory, decide_execute, make_restrict_decider
+from sidecars import build_sidecar
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -66,7 +66,9 @@ class Kept:
 
     def make(self, *generations: int, **changes: Any) -> None:
         for generation in generations:
-            self.storage.commit_version(RELEASED, self.stage(generation), sidecar(generation, **changes))
+            self.storage.commit_version(
+                RELEASED, self.stage(generation), build_sidecar(generation, **changes)
+            )
 
     def back(self, number: int) -> bool:
         return self.storage.restore_version(RELEASED, self.digests[number])
@@ -171,7 +173,7 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
     kept.make(1)
     late = kept.stage(2)
     kept.make(later)
-    kept.storage.commit_version(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
     assert kept.there() == later
     assert list(kept.storage.iter_staged_versions(RELEASED)) == []
     # It is the version before, and that is what it is put back as.
@@ -184,12 +186,12 @@ def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(
     kept.make(1)
     late = kept.stage(2)
     (staged,) = kept.storage.iter_staged_versions(RELEASED)
-    kept.storage.commit_recovered_version(RELEASED, staged, sidecar(2))
+    kept.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
     assert kept.there() == 2
-    kept.storage.commit_version(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
     assert kept.there() == 2
     kept.make(3)
-    kept.storage.commit_version(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
     assert kept.there() == 3
 
 
@@ -199,13 +201,13 @@ def test_what_a_writer_makes_again_with_the_same_content_stays_its_own(kept: Kep
     for is_recorded in (False, True):
         again = kept.stage(2)
         (staged,) = kept.storage.iter_staged_versions(RELEASED)
-        kept.storage.commit_recovered_version(RELEASED, staged, sidecar(2))
+        kept.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
         if is_recorded:
-            kept.storage.commit_version(RELEASED, again, sidecar(3))
+            kept.storage.commit_version(RELEASED, again, build_sidecar(3))
         else:
             kept.storage.discard(again)
         found = kept.asset.read_current("")
-        assert (found.digest, found.sidecar) == (kept.digests[2], sidecar(3 if is_recorded else 2))
+        assert (found.digest, found.sidecar) == (kept.digests[2], build_sidecar(3 if is_recorded else 2))
         assert list(kept.storage.iter_staged_versions(RELEASED)) == []
     # One of both gives way to those that follow, and the other is still kept.
     kept.make(4, 5)
@@ -217,7 +219,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
     staged = kept.stage(2)
     kept.storage.discard(staged)
     with pytest.raises(FileError, match=r"The staged data for .* no longer"):
-        kept.storage.commit_version(RELEASED, staged, sidecar(2))
+        kept.storage.commit_version(RELEASED, staged, build_sidecar(2))
     assert kept.there() == 1
 
 
@@ -255,7 +257,7 @@ def test_no_version_replaces_one_whose_records_cannot_be_read(
     with monkeypatch.context() as patched:
         patched.setattr(os, "open", fails)
         with pytest.raises(FileError, match=r"Cannot read .+: Input/output error"):
-            kept.storage.commit_version(RELEASED, late, sidecar(1))
+            kept.storage.commit_version(RELEASED, late, build_sidecar(1))
     assert kept.there() == 2
     assert kept.back(1)
 
@@ -268,7 +270,7 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
 
     def promote(generation: int) -> None:
         start.wait()
-        kept.storage.commit_version(RELEASED, staged[generation], sidecar(generation))
+        kept.storage.commit_version(RELEASED, staged[generation], build_sidecar(generation))
 
     with ThreadPoolExecutor(len(staged)) as pool:
         list(pool.map(promote, staged))
@@ -295,14 +297,14 @@ def test_a_late_copy_for_partners_leaves_the_later_one(tmp_path: Path) -> None:
     own, copy = tmp_path / "own" / "released.parquet", tmp_path / "exchange" / "released.parquet"
 
     def write_copy(data: bytes, generation: int) -> None:
-        with lock_content_for_copy(own, sidecar(generation), data) as content:
+        with lock_content_for_copy(own, build_sidecar(generation), data) as content:
             if content is not None:
-                shared.write("released.parquet", content, sidecar(generation))
+                shared.write("released.parquet", content, build_sidecar(generation))
 
     kept.make(1, 2)
     write_copy(b"two", 2)
     write_copy(b"one", 1)
-    assert (copy.read_bytes(), get_sidecar_path(copy).read_bytes()) == (b"two", sidecar(2))
+    assert (copy.read_bytes(), get_sidecar_path(copy).read_bytes()) == (b"two", build_sidecar(2))
     # What was rolled back gives way there, too.
     assert kept.back(1)
     write_copy(b"one", 1)
@@ -314,7 +316,7 @@ def test_a_late_copy_for_partners_leaves_the_later_one(tmp_path: Path) -> None:
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
         yield running
 
 
@@ -364,11 +366,11 @@ def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_
     node: FakeNode, kept: Kept
 ) -> None:
     frame = pd.DataFrame({"n": [1], "sex": [1]})
-    assert materialize(node, returning(frame), resources=manager(kept)).success
+    assert materialize(node, define_returning_asset(frame), resources=manager(kept)).success
     recorded(node, kept, 2)
     grow_old(kept)
     # What is written next breaks its restriction and is discarded: what was there before stays, and that is the second.
-    node.decisions["released"] = restricted(["sex"])
+    node.decisions["released"] = make_restrict_decider(["sex"])
     assert not materialize(node, writing(kept, frame), resources=manager(kept)).success
     assert len(node.discards) == 1
     assert kept.asset.read_current("").digest == kept.digests[2]
@@ -379,6 +381,8 @@ def test_what_the_node_knows_nothing_of_goes_after_a_day(node: FakeNode, kept: K
     grow_old(kept)
     # As long as its writer lives, where the store can tell.
     writers = kept.stage(9)
-    assert materialize(node, returning(pd.DataFrame({"n": [1]})), resources=manager(kept)).success
+    assert materialize(
+        node, define_returning_asset(pd.DataFrame({"n": [1]})), resources=manager(kept)
+    ).success
     assert writers is not None
     assert [found.digest for found in kept.storage.iter_staged_versions(RELEASED)] == [kept.digests[9]]

@@ -14,8 +14,8 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.node.client import CodedReason
-from dagster_runs import failure, materialize
-from fake_node import FakeNode, execute, restricted
+from dagster_runs import get_step_failure, materialize
+from fake_node import FakeNode, decide_execute, make_restrict_decider
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
@@ -37,7 +37,7 @@ def made(
 
 
 def codes(result: dg.ExecuteInProcessResult) -> list[str]:
-    return [cause["code"] for cause in failure(result, "released")[1]["comity/causes"]]
+    return [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]]
 
 
 def parquet(folder: Path, table: Any) -> WrittenFile:
@@ -63,7 +63,7 @@ def test_a_path_is_text_as_well(node: FakeNode, tmp_path: Path) -> None:
 def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
     node: FakeNode, tmp_path: Path
 ) -> None:
-    node.otherwise = restricted(["time", "site"], BY_SITE)
+    node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
     whole = pd.DataFrame({"time": [1, 2, 3], "site": pd.Categorical(["a", "a", "RARE"])})
     kept = whole[whole["site"] == "a"]
     kept.attrs["from"] = "ANNA"
@@ -84,7 +84,7 @@ def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
 def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
     node: FakeNode, tmp_path: Path
 ) -> None:
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     frame = pd.DataFrame({"time": [1, 2, 3]})
     frame[frame["time"] > 1].to_parquet(tmp_path / "scratch.parquet")
     assert made(node, tmp_path, WrittenFile(tmp_path / "scratch.parquet"), "parquet").success
@@ -103,20 +103,20 @@ def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
 def test_a_column_that_can_hide_others_is_refused_whoever_writes_it(
     node: FakeNode, tmp_path: Path, column: Any, code: str
 ) -> None:
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     table = pa.table({"time": column})
     assert codes(made(node, tmp_path, table, "parquet")) == [code]
     assert node.discards == []
     assert codes(made(node, tmp_path, parquet(tmp_path, table), "parquet")) == [code]
     (said,) = node.discards
     assert [cause.code for cause in said.causes] == [code]
-    assert node.actuations == []
+    assert node.materializations == []
 
 
 @pytest.mark.slow
 def test_a_second_column_of_a_permitted_name_is_refused(node: FakeNode, tmp_path: Path) -> None:
     twice = pa.table([pa.array([1]), pa.array(["anna"])], names=["time", "time"])
-    for decide in (restricted(["time"]), execute):
+    for decide in (make_restrict_decider(["time"]), decide_execute):
         node.otherwise = decide
         assert codes(made(node, tmp_path, parquet(tmp_path, twice), "parquet")) == ["columns_not_named"]
 
@@ -144,11 +144,11 @@ def test_a_csv_file_as_people_save_it_is_one_table_for_every_reader(node: FakeNo
 @pytest.mark.slow
 def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, tmp_path: Path) -> None:
     """R's `write.table` writes the names of rows so."""
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     written = csv(tmp_path, '"time"\n"patient-17",1\n"patient-18",2\n')
     result = made(node, tmp_path, written, "csv")
     assert codes(result) == ["not_a_table"]
-    assert (node.actuations, len(node.discards)) == ([], 1)
+    assert (node.materializations, len(node.discards)) == ([], 1)
     assert not (tmp_path / "own" / "released.csv").exists()
 
 
@@ -167,7 +167,7 @@ def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, 
 def test_groups_of_a_csv_file_are_those_of_its_texts(
     node: FakeNode, tmp_path: Path, sites: list[str], *, fits: bool
 ) -> None:
-    node.otherwise = restricted(["time", "site"], BY_SITE)
+    node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
     rows = "".join(f"{number},{site}\n" for number, site in enumerate(sites))
     result = made(node, tmp_path, csv(tmp_path, "time,site\n" + rows), "csv")
     assert result.success is fits
@@ -176,7 +176,7 @@ def test_groups_of_a_csv_file_are_those_of_its_texts(
 
 
 def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) -> None:
-    decide = restricted(["time", "site"], BY_SITE)
+    decide = make_restrict_decider(["time", "site"], BY_SITE)
     node.otherwise = lambda form: replace(decide(form), way="sampled")
     written = csv(tmp_path, "time,site\n1,007\n2,7\n3,NA\n4,NA\n")
     assert made(node, tmp_path, written, "csv").success
@@ -189,10 +189,10 @@ def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) ->
 def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     node: FakeNode, tmp_path: Path, sites: list[str]
 ) -> None:
-    node.otherwise = restricted(["site"], BY_SITE)
+    node.otherwise = make_restrict_decider(["site"], BY_SITE)
     result = made(node, tmp_path, pd.DataFrame({"site": sites}), "csv")
-    assert result.success, failure(result, "released")
-    assert node.actuations[0].rows == len(sites)
+    assert result.success, get_step_failure(result, "released")
+    assert node.materializations[0].rows == len(sites)
 
 
 @pytest.mark.mostly_slow(12)

@@ -15,8 +15,8 @@ import pytest
 from dagster._core.definitions.reconstruct import ReconstructableJob
 
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
-from dagster_queue import Queue, queue
-from fake_node import FakeNode, execute, fake_home
+from dagster_queue import RunQueue, open_run_queue
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
 pytestmark = [
     pytest.mark.slow,
@@ -93,8 +93,8 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        running.governs("*/a")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
+        running.set_governed_patterns("*/a")
         yield running
 
 
@@ -124,7 +124,7 @@ def kubernetes(place: Path, engine: Engine) -> dict[str, Any]:
     return {"module": "dagster_k8s", "class": "K8sRunLauncher", "config": config}
 
 
-def execute_job(made: Queue, place: Path, job: str) -> None:
+def execute_job(made: RunQueue, place: Path, job: str) -> None:
     """Work on a run in this process, as its container does. It fails at the first step, which is not created."""
     found = ReconstructableJob.for_file(str(place / "contained.py"), job)
     with dg.execute_job(found, instance=made.instance) as result:
@@ -136,14 +136,16 @@ def test_executors_find_the_settings_of_the_inner_launcher(
 ) -> None:
     file = tmp_path / "contained.py"
     file.write_text(DEFINITIONS)
-    with queue(tmp_path / "docker", file, node.home, launcher={"inner": docker()}) as made:
+    with open_run_queue(tmp_path / "docker", file, node.home, launcher={"inner": docker()}) as made:
         execute_job(made, tmp_path, "in_docker")
     ((path, asked),) = engine.asked
     assert "/containers/create" in path
     assert (asked["Image"], asked["HostConfig"]["NetworkMode"]) == ("ours:1", "pipelines")
 
     engine.asked.clear()
-    with queue(tmp_path / "k8s", file, node.home, launcher={"inner": kubernetes(tmp_path, engine)}) as made:
+    with open_run_queue(
+        tmp_path / "k8s", file, node.home, launcher={"inner": kubernetes(tmp_path, engine)}
+    ) as made:
         execute_job(made, tmp_path, "in_kubernetes")
     path, asked = engine.asked[0]
     pod = asked["spec"]["template"]["spec"]
@@ -158,13 +160,13 @@ def test_a_worker_that_kubernetes_does_not_know_has_time_to_begin(
     file.write_text(DEFINITIONS)
     engine.creates = CREATED
     inner = kubernetes(tmp_path, engine)
-    with queue(tmp_path / "dagster", file, node.home, launcher={"inner": inner}) as made:
+    with open_run_queue(tmp_path / "dagster", file, node.home, launcher={"inner": inner}) as made:
         run = made.submit(job="in_kubernetes")
-        made.turn()
+        made.run_daemon_iterations()
         ((_, asked),) = engine.asked
         assert asked["spec"]["template"]["spec"]["containers"][0]["image"] == "ours:2"
         launched = time.time()
         made.coordinator.poll_runs(launched + LAUNCH_S_MAX + 1)
-        assert made.status(run) == "STARTING"
+        assert made.get_status(run) == "STARTING"
         made.coordinator.poll_runs(launched + made.launcher.start_max_s + 1)
-        assert made.status(run) == "FAILURE"
+        assert made.get_status(run) == "FAILURE"

@@ -13,9 +13,16 @@ import pytest
 from comity.dagster_bridge.launch.coordinator import RECONCILE_INTERVAL_S, RELAUNCH_DELAY_S_MIN
 from comity.node.client import CodedReason, StepRequest, StepResponse
 from comity.node.client.step_schemas import PartitionReference
-from dagster_queue import Queue
-from fake_node import MEMBER, FakeNode, deferred, execute, fake_home, refused
-from launching import launching
+from dagster_queue import RunQueue
+from fake_node import (
+    MEMBER,
+    FakeNode,
+    create_fake_node_directory,
+    decide_defer,
+    decide_execute,
+    decide_refuse,
+)
+from launch_gate_project import open_launch_queue
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -27,21 +34,24 @@ TICK = {"dagster/schedule_name": "nightly"}
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, {"a": deferred}, execute).running() as running:
-        running.governs("*/a")
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, {"a": decide_defer}, decide_execute).serve() as running,
+    ):
+        running.set_governed_patterns("*/a")
         yield running
 
 
 @pytest.fixture
-def made(tmp_path: Path, node: FakeNode) -> Iterator[Queue]:
-    with launching(tmp_path, node) as made:
+def made(tmp_path: Path, node: FakeNode) -> Iterator[RunQueue]:
+    with open_launch_queue(tmp_path, node) as made:
         yield made
 
 
-def submitted(made: Queue, *assets: str, **options: Any) -> str:
+def submitted(made: RunQueue, *assets: str, **options: Any) -> str:
     """Submit a run, and let the daemon take one turn."""
     run = made.submit(*assets, **options)
-    made.turn()
+    made.run_daemon_iterations()
     return run
 
 
@@ -51,34 +61,34 @@ def lacking(form: StepRequest) -> StepResponse:
     return StepResponse(intent="", outcome="defer", causes=[cause], needs=[cause])
 
 
-def asked_at(made: Queue, run: str) -> int:
-    return made.time(run, "asked_at")
+def asked_at(made: RunQueue, run: str) -> int:
+    return made.get_tag_timestamp(run, "asked_at")
 
 
 def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
-    made: Queue, node: FakeNode
+    made: RunQueue, node: FakeNode
 ) -> None:
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
     later = [made.submit("a", tags=TICK) for _ in range(2)]
     by_hand = submitted(made, "a")
-    assert [made.status(run) for run in (first, *later, by_hand)] == [
+    assert [made.get_status(run) for run in (first, *later, by_hand)] == [
         "QUEUED",
         "CANCELED",
         "CANCELED",
         "QUEUED",
     ]
     assert [(form.recurring, form.holds) for form in node.launches] == [(True, True)] * 3 + [(False, True)]
-    tags = made.tags(later[0])
+    tags = made.get_comity_tags(later[0])
     assert (tags["reason"], tags["equal_run"]) == ("equal_run", first)
-    ((message, metadata),) = made.told(later[0])
+    ((message, metadata),) = made.list_bridge_messages(later[0])
     assert message.startswith(f"Comity: Run {first} is already on hold for the same")
     assert metadata["comity/run"] == first
     assert metadata["comity/votes"]
 
 
 @pytest.mark.quick
-def test_what_a_person_executes_again_is_no_tick(made: Queue, node: FakeNode) -> None:
+def test_what_a_person_executes_again_is_no_tick(made: RunQueue, node: FakeNode) -> None:
     """Dagster copies the tags of the schedule; what its daemon tries again has one more."""
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
@@ -89,43 +99,46 @@ def test_what_a_person_executes_again_is_no_tick(made: Queue, node: FakeNode) ->
         by_hand: False,
         by_daemon: True,
     }
-    assert (made.status(by_hand), made.status(by_daemon)) == ("QUEUED", "CANCELED")
+    assert (made.get_status(by_hand), made.get_status(by_daemon)) == ("QUEUED", "CANCELED")
 
 
-def test_a_run_that_has_ended_keeps_no_tick_from_being_held(made: Queue, node: FakeNode) -> None:
+def test_a_run_that_has_ended_keeps_no_tick_from_being_held(made: RunQueue, node: FakeNode) -> None:
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
     # By force: nobody tells our queue.
-    made.instance.report_run_canceled(made.run(first))
+    made.instance.report_run_canceled(made.get_run(first))
     later = submitted(made, "a", tags=TICK)
-    assert (made.status(later), node.ended) == ("QUEUED", [first])
+    assert (made.get_status(later), node.ended_runs) == ("QUEUED", [first])
 
 
 def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_over(
-    made: Queue, node: FakeNode
+    made: RunQueue, node: FakeNode
 ) -> None:
     runs = [made.submit("a"), made.submit("a")]
-    made.turn()
-    node.decisions["a"] = execute
-    made.turn(2)
-    (first,) = made.launched
+    made.run_daemon_iterations()
+    node.decisions["a"] = decide_execute
+    made.run_daemon_iterations(2)
+    (first,) = made.launched_run_ids
     (second,) = set(runs) - {first}
-    assert made.status(second) == "QUEUED"
-    assert (made.tags(second)["hold"], made.tags(second)["equal_run"]) == ("held", first)
+    assert made.get_status(second) == "QUEUED"
+    assert (made.get_comity_tags(second)["hold"], made.get_comity_tags(second)["equal_run"]) == (
+        "held",
+        first,
+    )
     before = len(node.launches)
-    made.instance.report_run_failed(made.run(first))
-    made.turn()
-    assert list(made.launched) == [first, second]
+    made.instance.report_run_failed(made.get_run(first))
+    made.run_daemon_iterations()
+    assert list(made.launched_run_ids) == [first, second]
     assert len(node.launches) == before + 1
 
 
 def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeNode) -> None:
-    node.governs("*/a", "*/other")
-    node.decisions = {"a": execute, "other": deferred}
-    with launching(tmp_path, node) as made:
+    node.set_governed_patterns("*/a", "*/other")
+    node.decisions = {"a": decide_execute, "other": decide_defer}
+    with open_launch_queue(tmp_path, node) as made:
         held, over, going = made.submit("other"), made.submit("a"), made.submit("a")
-        made.turn()
-        made.instance.report_run_failed(made.run(over))
+        made.run_daemon_iterations()
+        made.instance.report_run_failed(made.get_run(over))
         # It has left the hold and not the queue, and whoever comes now goes before it.
         leaving = made.submit("a", tags={"comity/hold": "released"})
         last = submitted(made, "a", tags={"dagster/priority": "1"})
@@ -140,170 +153,175 @@ def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeN
 
 
 def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
+    with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, old, forced = (made.submit("a") for _ in range(3))
-        made.turn()
+        made.run_daemon_iterations()
         made.instance.run_coordinator.cancel_run(cancelled)
-        assert node.ended == [cancelled]
-        made.instance.report_run_canceled(made.run(forced))
+        assert node.ended_runs == [cancelled]
+        made.instance.report_run_canceled(made.get_run(forced))
         node.remembered = [forced, old, "of another orchestrator"]
         now = time.time() + RECONCILE_INTERVAL_S
         made.coordinator.poll_runs(now)
-        assert node.ended == [cancelled, forced]
+        assert node.ended_runs == [cancelled, forced]
         made.coordinator.poll_runs(now + 100)
-        assert made.status(old) == "FAILURE"
-        assert node.ended == [cancelled, forced, old]
+        assert made.get_status(old) == "FAILURE"
+        assert node.ended_runs == [cancelled, forced, old]
 
 
 def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
-    made: Queue, node: FakeNode
+    made: RunQueue, node: FakeNode
 ) -> None:
     run = made.submit("a")
 
     def cancelled(form: StepRequest) -> StepResponse:
-        made.instance.report_run_canceled(made.run(run))
-        return deferred(form)
+        made.instance.report_run_canceled(made.get_run(run))
+        return decide_defer(form)
 
     node.decisions["a"] = cancelled
-    made.turn()
-    assert (made.status(run), node.ended) == ("CANCELED", [run])
+    made.run_daemon_iterations()
+    assert (made.get_status(run), node.ended_runs) == ("CANCELED", [run])
 
 
 def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again(
-    made: Queue, node: FakeNode
+    made: RunQueue, node: FakeNode
 ) -> None:
     run = submitted(made, "a")
     node.stands[run] = "withdrawn"
-    made.turn(2)
-    assert (made.status(run), len(node.launches), node.ended) == ("CANCELED", 1, [run])
-    ((message, metadata),) = made.told(run)
+    made.run_daemon_iterations(2)
+    assert (made.get_status(run), len(node.launches), node.ended_runs) == ("CANCELED", 1, [run])
+    ((message, metadata),) = made.list_bridge_messages(run)
     assert "has been withdrawn at the node" in message
     assert metadata["comity/votes"]
 
 
 @pytest.mark.quick
-def test_a_held_run_says_who_declined_why_and_what_to_do(made: Queue, node: FakeNode) -> None:
+def test_a_held_run_says_who_declined_why_and_what_to_do(made: RunQueue, node: FakeNode) -> None:
     said = "declined by spiffe://clinic-south.example/operator/1, dpo of clinic-south.example: too early"
 
     def declined(form: StepRequest) -> StepResponse:
         cause = CodedReason("approval_declined", {"reason": "too early"}, message=said)
-        return replace(deferred(form), causes=[cause])
+        return replace(decide_defer(form), causes=[cause])
 
     run = submitted(made, "a")
-    assert "declined" not in made.tags(run)["needs"]
+    assert "declined" not in made.get_comity_tags(run)["needs"]
     node.decisions["a"] = declined
-    made.turn()
-    tags = made.tags(run)
+    made.run_daemon_iterations()
+    tags = made.get_comity_tags(run)
     assert tags["needs"].startswith(f"{said} (change the request, or withdraw it with ")
     assert f"comity intent withdraw {tags['intent']}`)" in tags["needs"]
     assert "an approval by health/dpo" in tags["needs"]
     # Taken back, it is said no more.
-    node.decisions["a"] = deferred
-    made.turn()
-    assert "declined" not in made.tags(run)["needs"]
+    node.decisions["a"] = decide_defer
+    made.run_daemon_iterations()
+    assert "declined" not in made.get_comity_tags(run)["needs"]
 
 
-def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(made: Queue, node: FakeNode) -> None:
+def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(
+    made: RunQueue, node: FakeNode
+) -> None:
     node.decisions["a"] = lacking
     run = submitted(made, "a")
-    assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
+    assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
     made.coordinator.poll_runs(asked_at(made, run) + RELAUNCH_DELAY_S_MIN - 1)
-    assert made.tags(run)["hold"] == "held"
+    assert made.get_comity_tags(run)["hold"] == "held"
     # Whoever makes it may have told this node nothing: asked for again, the node asks there.
     made.coordinator.poll_runs(asked_at(made, run) + RELAUNCH_DELAY_S_MIN)
-    made.turn()
-    assert (made.tags(run)["hold"], len(node.launches)) == ("held", 2)
-    since = made.time(run, "held_since")
+    made.run_daemon_iterations()
+    assert (made.get_comity_tags(run)["hold"], len(node.launches)) == ("held", 2)
+    since = made.get_tag_timestamp(run, "held_since")
     made.instance.add_run_tags(run, {"comity/held_since": str(since - 10_000)})
     later = asked_at(made, run) + RELAUNCH_DELAY_S_MIN
     made.coordinator.poll_runs(later)
-    assert made.tags(run)["hold"] == "held"
+    assert made.get_comity_tags(run)["hold"] == "held"
     node.stands[run] = "ready"
     made.coordinator.poll_runs(later)
-    assert made.tags(run)["hold"] == "released"
+    assert made.get_comity_tags(run)["hold"] == "released"
 
 
 OVER = {"hold": "released", "held_since": "not held any more", "needs": "nothing any more"}
 
 
 def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
+    with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, forced, too_long = (made.submit("a") for _ in range(3))
-        made.turn()
+        made.run_daemon_iterations()
         made.instance.run_coordinator.cancel_run(cancelled)
-        made.instance.report_run_canceled(made.run(forced))
+        made.instance.report_run_canceled(made.get_run(forced))
         node.remembered = [forced]
         made.coordinator.poll_runs(time.time() + RECONCILE_INTERVAL_S)
         made.coordinator.poll_runs(time.time() + RECONCILE_INTERVAL_S + 100)
         for run in (cancelled, forced, too_long):
-            assert made.run(run).is_finished
-            assert made.tags(run).items() >= OVER.items()
+            assert made.get_run(run).is_finished
+            assert made.get_comity_tags(run).items() >= OVER.items()
         refusing, permitted = made.submit("a"), made.submit("other")
-        node.governs("*/a", "*/other")
-        node.decisions["other"] = deferred
-        made.turn()
-        node.decisions |= {"a": refused, "other": execute}
-        made.turn(2)
-        assert (made.status(refusing), list(made.launched)) == ("FAILURE", [permitted])
-        assert made.tags(refusing).items() >= (OVER | {"reason": "purpose_not_allowed"}).items()
-        assert made.tags(permitted).items() >= (OVER | {"outcome": "execute", "reason": "permitted"}).items()
+        node.set_governed_patterns("*/a", "*/other")
+        node.decisions["other"] = decide_defer
+        made.run_daemon_iterations()
+        node.decisions |= {"a": decide_refuse, "other": decide_execute}
+        made.run_daemon_iterations(2)
+        assert (made.get_status(refusing), list(made.launched_run_ids)) == ("FAILURE", [permitted])
+        assert made.get_comity_tags(refusing).items() >= (OVER | {"reason": "purpose_not_allowed"}).items()
+        assert (
+            made.get_comity_tags(permitted).items()
+            >= (OVER | {"outcome": "execute", "reason": "permitted"}).items()
+        )
 
 
 def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
+    with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a")
-        since = made.time(run, "held_since")
+        since = made.get_tag_timestamp(run, "held_since")
         made.instance.add_run_tags(run, {"comity/held_since": str(since - 50)})
         made.coordinator.poll_runs(since + 50)
-        assert (made.status(run), made.time(run, "held_since")) == ("QUEUED", since - 50)
+        assert (made.get_status(run), made.get_tag_timestamp(run, "held_since")) == ("QUEUED", since - 50)
         made.coordinator.poll_runs(since + 51)
-        assert made.status(run) == "FAILURE"
+        assert made.get_status(run) == "FAILURE"
 
 
 @pytest.mark.quick
-def test_the_process_of_a_run_looks_at_no_other(made: Queue) -> None:
+def test_the_process_of_a_run_looks_at_no_other(made: RunQueue) -> None:
     run = made.submit("a", tags={"comity/hold": "held"})
     # As every executor does.
     made.instance.event_log_storage.get_pool_config()
-    assert "held_since" not in made.tags(run)
-    made.turn()
-    assert "held_since" in made.tags(run)
+    assert "held_since" not in made.get_comity_tags(run)
+    made.run_daemon_iterations()
+    assert "held_since" in made.get_comity_tags(run)
 
 
 def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     def without_two(form: StepRequest) -> StepResponse:
-        said = execute(form)
+        said = decide_execute(form)
         outputs = [each for each in said.outputs if each.asset != f"{MEMBER}/two"]
         return replace(
             said, outcome="restrict", outputs=outputs, left_waiting=[PartitionReference(f"{MEMBER}/two")]
         )
 
-    node.governs("*/one", "*/two")
-    node.decisions["parts"] = [without_two, execute, deferred]
-    with launching(tmp_path, node) as made:
+    node.set_governed_patterns("*/one", "*/two")
+    node.decisions["parts"] = [without_two, decide_execute, decide_defer]
+    with open_launch_queue(tmp_path, node) as made:
         run = submitted(made, "one", "two")
-        assert made.status(run) == "CANCELED"
-        goes, waits = made.tags(run)["narrowed_to"].split(", ")
-        selections = [made.run(each).asset_selection or set() for each in (goes, waits)]
+        assert made.get_status(run) == "CANCELED"
+        goes, waits = made.get_comity_tags(run)["narrowed_to"].split(", ")
+        selections = [made.get_run(each).asset_selection or set() for each in (goes, waits)]
         assert [[key.to_user_string() for key in each] for each in selections] == [["one"], ["two"]]
-        made.turn()
-        assert list(made.launched) == [goes]
-        assert (made.status(waits), made.tags(waits)["hold"]) == ("QUEUED", "held")
+        made.run_daemon_iterations()
+        assert list(made.launched_run_ids) == [goes]
+        assert (made.get_status(waits), made.get_comity_tags(waits)["hold"]) == ("QUEUED", "held")
         assert not any(unit.together for launched in node.launches for unit in launched.steps)
 
 
 @pytest.mark.quick
 def test_who_makes_assets_only_together_is_told_what_to_do(tmp_path: Path, node: FakeNode) -> None:
     def left_alone(form: StepRequest) -> StepResponse:
-        said = execute(form)
+        said = decide_execute(form)
         outputs = [each for each in said.outputs if each.asset == f"{MEMBER}/left"]
         return replace(said, outcome="restrict", outputs=outputs)
 
-    node.governs("*/left", "*/right")
+    node.set_governed_patterns("*/left", "*/right")
     node.decisions["whole"] = left_alone
-    with launching(tmp_path, node) as made:
+    with open_launch_queue(tmp_path, node) as made:
         run = submitted(made, "left", "right")
-        assert made.status(run) == "FAILURE"
+        assert made.get_status(run) == "FAILURE"
         events = [each.dagster_event for each in made.instance.all_logs(run)]
         assert "can_subset=True" in str([each.message for each in events if each is not None])
         assert [unit.together for unit in node.launches[0].steps] == [True]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from fake_node import FakeNode, execute, refused, restricted
+from fake_node import FakeNode, decide_execute, decide_refuse, make_restrict_decider
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,11 @@ defs = govern(
 
 
 def test_a_job_of_several_processes_is_gated_and_bound(node: FakeNode, tmp_path: Path) -> None:
-    node.decisions = {"released": restricted(["time"]), "pooled": execute, "refused_one": refused}
+    node.decisions = {
+        "released": make_restrict_decider(["time"]),
+        "pooled": decide_execute,
+        "refused_one": decide_refuse,
+    }
     file = tmp_path / "definitions.py"
     file.write_text(DEFINITIONS)
     (tmp_path / "dagster").mkdir()

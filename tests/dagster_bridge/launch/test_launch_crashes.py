@@ -14,9 +14,9 @@ from dagster._core.launcher.base import CheckRunHealthResult, WorkerStatus
 
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
 from comity.node.client import compute_continuation_id
-from dagster_queue import Queue
-from fake_node import FakeNode, deferred, execute, fake_home, refused
-from launching import launching
+from dagster_queue import RunQueue
+from fake_node import FakeNode, create_fake_node_directory, decide_defer, decide_execute, decide_refuse
+from launch_gate_project import open_launch_queue
 from recording_launcher import RecordingLauncher
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
@@ -61,7 +61,7 @@ class Mortal:
         return called
 
 
-def kill_in(monkeypatch: pytest.MonkeyPatch, made: Queue, mortal: Mortal) -> None:
+def kill_in(monkeypatch: pytest.MonkeyPatch, made: RunQueue, mortal: Mortal) -> None:
     for name in BOUNDARIES:
         monkeypatch.setattr(made.instance, name, mortal.around(getattr(made.instance, name)))
     monkeypatch.setattr(RecordingLauncher, "launch_run", mortal.around(RecordingLauncher.launch_run))
@@ -69,18 +69,18 @@ def kill_in(monkeypatch: pytest.MonkeyPatch, made: Queue, mortal: Mortal) -> Non
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        running.governs("*/a", "*/b", "*/c", "*/other")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
+        running.set_governed_patterns("*/a", "*/b", "*/c", "*/other")
         yield running
 
 
-def settle(made: Queue, *, node: FakeNode) -> None:
+def settle(made: RunQueue, *, node: FakeNode) -> None:
     """What the daemon does from then on, over more time than anything waits."""
     node.decisions.pop("held", None)
     later = time.time() + LAUNCH_S_MAX + 1
     for ahead in (0.0, LAUNCH_S_MAX, made.launcher.start_max_s + 1, made.launcher.start_max_s + LAUNCH_S_MAX):
         made.coordinator.poll_runs(later + ahead)
-        made.turn()
+        made.run_daemon_iterations()
 
 
 Scenario = Callable[[FakeNode], list[str]]
@@ -91,17 +91,17 @@ def permitted(node: FakeNode) -> list[str]:
 
 
 def refused_whole(node: FakeNode) -> list[str]:
-    node.decisions["a"] = refused
+    node.decisions["a"] = decide_refuse
     return ["a"]
 
 
 def in_part(node: FakeNode) -> list[str]:
-    node.decisions["a"] = refused
+    node.decisions["a"] = decide_refuse
     return ["a", "other"]
 
 
 def held_and_released(node: FakeNode) -> list[str]:
-    node.decisions["a"] = [deferred, execute]
+    node.decisions["a"] = [decide_defer, decide_execute]
     return ["a"]
 
 
@@ -134,16 +134,16 @@ def test_no_run_is_left_in_limbo(
         node.decisions.clear()
         assets = scenario(node)
         mortal = Mortal(at, after=after)
-        with launching(place, node) as made:
+        with open_launch_queue(place, node) as made:
             run = made.submit(*assets)
             with pytest.MonkeyPatch.context() as patch:
                 kill_in(patch, made, mortal)
                 with contextlib.suppress(Died):
-                    made.turn(3)
+                    made.run_daemon_iterations(3)
             settle(made, node=node)
-            launched = list(made.launched)
-            end = (made.status(run), len(launched))
-            assert end in ENDS[scenario], (at, end, made.tags(run), made.events(run))
+            launched = list(made.launched_run_ids)
+            end = (made.get_status(run), len(launched))
+            assert end in ENDS[scenario], (at, end, made.get_comity_tags(run), made.list_event_types(run))
             waiting = [dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.QUEUED]
             left = made.instance.get_runs(dg.RunsFilter(statuses=waiting))
             assert [(each.run_id, each.status) for each in left] == [], at
@@ -160,24 +160,24 @@ def test_no_run_is_left_in_limbo(
 
 
 def test_a_run_whose_process_is_not_found_has_time_to_begin(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
+    with open_launch_queue(tmp_path, node) as made:
         run = made.submit("a")
-        made.turn()
+        made.run_daemon_iterations()
         RecordingLauncher.health = WorkerStatus.NOT_FOUND
         launched = time.time()
         # A container that waits for its image.
         made.coordinator.poll_runs(launched + LAUNCH_S_MAX + 1)
-        assert made.status(run) == "STARTING"
+        assert made.get_status(run) == "STARTING"
         made.coordinator.poll_runs(launched + made.launcher.start_max_s + 1)
-        assert made.status(run) == "FAILURE"
+        assert made.get_status(run) == "FAILURE"
 
 
 def test_a_run_of_which_nothing_can_be_told_hinders_no_other(
     tmp_path: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with launching(tmp_path, node) as made:
+    with open_launch_queue(tmp_path, node) as made:
         unknown, begins, failed = (made.submit("free") for _ in range(3))
-        made.turn()
+        made.run_daemon_iterations()
 
         def health(_: RecordingLauncher, run: dg.DagsterRun) -> CheckRunHealthResult:
             if run.run_id == unknown:
@@ -189,4 +189,8 @@ def test_a_run_of_which_nothing_can_be_told_hinders_no_other(
         RecordingLauncher.health = WorkerStatus.FAILED
         monkeypatch.setattr(RecordingLauncher, "check_run_worker_health", health)
         made.coordinator.poll_runs(time.time() + LAUNCH_S_MAX + 1)
-        assert [made.status(run) for run in (unknown, begins, failed)] == ["STARTING", "STARTED", "FAILURE"]
+        assert [made.get_status(run) for run in (unknown, begins, failed)] == [
+            "STARTING",
+            "STARTED",
+            "FAILURE",
+        ]

@@ -11,10 +11,10 @@ import pytest
 from dagster._core.launcher.base import WorkerStatus
 
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
-from dagster_queue import Queue
-from fake_node import FakeNode, execute, fake_home
-from launching import launching
-from postgresql import postgresql
+from dagster_queue import RunQueue
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
+from launch_gate_project import open_launch_queue
+from postgresql_server import run_postgresql
 from recording_launcher import RecordingLauncher
 
 pytestmark = [
@@ -28,8 +28,8 @@ ZONES = {"America/Los_Angeles": -8, "Asia/Tokyo": 9}
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        running.governs("*/a")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
+        running.set_governed_patterns("*/a")
         yield running
 
 
@@ -42,7 +42,7 @@ def zone(request: pytest.FixtureRequest) -> Iterator[str]:
     time.tzset()
 
 
-def begins_in_time(made: Queue, run: str) -> None:
+def begins_in_time(made: RunQueue, run: str) -> None:
     """Look at a run that has just been launched, when it may still begin, and when it will not any more."""
     launched = time.time()
     RecordingLauncher.health = WorkerStatus.NOT_FOUND
@@ -52,13 +52,13 @@ def begins_in_time(made: Queue, run: str) -> None:
         (made.launcher.start_max_s, "FAILURE"),
     ):
         made.coordinator.poll_runs(launched + after_s + 1)
-        assert made.status(run) == status, after_s
+        assert made.get_status(run) == status, after_s
 
 
 def test_a_run_has_the_same_time_to_begin_in_every_zone(tmp_path: Path, node: FakeNode, zone: str) -> None:
-    with launching(tmp_path, node) as made:
+    with open_launch_queue(tmp_path, node) as made:
         run = made.submit("a")
-        made.turn()
+        made.run_daemon_iterations()
         with sqlite3.connect(tmp_path / "dagster/history/runs.db") as records:
             # As a PostgreSQL server of this zone keeps them.
             shift = f"datetime(update_timestamp, '{ZONES[zone]} hours')"
@@ -67,9 +67,9 @@ def test_a_run_has_the_same_time_to_begin_in_every_zone(tmp_path: Path, node: Fa
 
 
 def test_a_run_has_the_same_time_to_begin_with_a_server_west_of_utc(tmp_path: Path, node: FakeNode) -> None:
-    with postgresql("America/Los_Angeles") as url:
+    with run_postgresql("America/Los_Angeles") as url:
         storage = {"postgres": {"postgres_url": url}}
-        with launching(tmp_path, node, storage=storage) as made:
+        with open_launch_queue(tmp_path, node, storage=storage) as made:
             run = made.submit("a")
-            made.turn()
+            made.run_daemon_iterations()
             begins_in_time(made, run)

@@ -19,9 +19,17 @@ from comity.node.client import (
     StepResponse,
     compute_continuation_id,
 )
-from dagster_queue import Queue
-from fake_node import FakeNode, deferred, execute, fake_home, refused, restricted, ungoverned
-from launching import launching
+from dagster_queue import RunQueue
+from fake_node import (
+    FakeNode,
+    create_fake_node_directory,
+    decide_defer,
+    decide_execute,
+    decide_refuse,
+    decide_ungoverned,
+    make_restrict_decider,
+)
+from launch_gate_project import open_launch_queue
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -31,21 +39,23 @@ pytestmark = [
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        running.governs("*/a", "*/b", "*/c", "*/other", "*/days", "*/left", "*/right", "*/one", "*/two")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
+        running.set_governed_patterns(
+            "*/a", "*/b", "*/c", "*/other", "*/days", "*/left", "*/right", "*/one", "*/two"
+        )
         yield running
 
 
 @pytest.fixture
-def made(tmp_path: Path, node: FakeNode) -> Iterator[Queue]:
-    with launching(tmp_path, node) as made:
+def made(tmp_path: Path, node: FakeNode) -> Iterator[RunQueue]:
+    with open_launch_queue(tmp_path, node) as made:
         yield made
 
 
-def submitted(made: Queue, *assets: str, **options: Any) -> str:
+def submitted(made: RunQueue, *assets: str, **options: Any) -> str:
     """Submit a run, and let the daemon take one turn."""
     run = made.submit(*assets, **options)
-    made.turn()
+    made.run_daemon_iterations()
     return run
 
 
@@ -53,43 +63,47 @@ def submitted(made: Queue, *assets: str, **options: Any) -> str:
 
 
 @pytest.mark.quick
-def test_a_permitted_run_is_handed_over_and_says_so(made: Queue) -> None:
+def test_a_permitted_run_is_handed_over_and_says_so(made: RunQueue) -> None:
     run = submitted(made, "a")
-    assert list(made.launched) == [run]
-    assert made.status(run) == "STARTING"
-    assert made.tags(run) == {"launch": "handed", "outcome": "execute"}
-    ((message, metadata),) = made.told(run)
+    assert list(made.launched_run_ids) == [run]
+    assert made.get_status(run) == "STARTING"
+    assert made.get_comity_tags(run) == {"launch": "handed", "outcome": "execute"}
+    ((message, metadata),) = made.list_bridge_messages(run)
     assert message == "Comity: The run is permitted."
     assert metadata["comity/outcome"] == "execute"
 
 
-def test_a_restricted_run_is_not_said_to_do_everything(made: Queue, node: FakeNode) -> None:
+def test_a_restricted_run_is_not_said_to_do_everything(made: RunQueue, node: FakeNode) -> None:
     left_out = CodedReason("column_left_out", message="a column is left out")
-    node.decisions["a"] = lambda form: replace(restricted(["n"])(form), causes=[left_out])
+    node.decisions["a"] = lambda form: replace(make_restrict_decider(["n"])(form), causes=[left_out])
     run = submitted(made, "a")
-    assert made.tags(run) == {"launch": "handed", "outcome": "restrict", "reason": "column_left_out"}
+    assert made.get_comity_tags(run) == {
+        "launch": "handed",
+        "outcome": "restrict",
+        "reason": "column_left_out",
+    }
 
 
-def test_the_cause_that_decides_comes_first(made: Queue, node: FakeNode) -> None:
+def test_the_cause_that_decides_comes_first(made: RunQueue, node: FakeNode) -> None:
     left_out = CodedReason("column_left_out", message="a column is left out")
     node.decisions = {
-        "a": lambda form: replace(restricted(["n"])(form), causes=[left_out]),
-        "other": refused,
+        "a": lambda form: replace(make_restrict_decider(["n"])(form), causes=[left_out]),
+        "other": decide_refuse,
     }
     run = submitted(made, "a", "other")
-    assert made.tags(run)["reason"] == "purpose_not_allowed, column_left_out"
+    assert made.get_comity_tags(run)["reason"] == "purpose_not_allowed, column_left_out"
 
 
-def test_the_table_of_a_run_says_which_ways_were_looked_at(made: Queue, node: FakeNode) -> None:
+def test_the_table_of_a_run_says_which_ways_were_looked_at(made: RunQueue, node: FakeNode) -> None:
     ways = [
         ExecutionModePrediction(
             "dry_run", "refuse", causes=[CodedReason("no_trials", message="trials are not wanted")]
         ),
         ExecutionModePrediction("staged", "execute", chosen=True),
     ]
-    node.decisions["a"] = lambda form: replace(execute(form), ways=ways, way_reason="it goes")
+    node.decisions["a"] = lambda form: replace(decide_execute(form), ways=ways, way_reason="it goes")
     run = submitted(made, "a")
-    ((_, metadata),) = made.told(run)
+    ((_, metadata),) = made.list_bridge_messages(run)
     columns = ("way", "taken", "foreseen", "because")
     assert [tuple(row[name] for name in columns) for row in metadata["comity/ways"]] == [
         ("dry_run", "", "refuse", "trials are not wanted"),
@@ -97,16 +111,18 @@ def test_the_table_of_a_run_says_which_ways_were_looked_at(made: Queue, node: Fa
     ]
 
 
-def test_a_run_that_no_policy_speaks_of_asks_nobody(made: Queue, node: FakeNode) -> None:
+def test_a_run_that_no_policy_speaks_of_asks_nobody(made: RunQueue, node: FakeNode) -> None:
     free, plain = made.submit("free"), made.submit(job="plain")
-    made.turn()
-    assert sorted(made.launched) == sorted([free, plain])
+    made.run_daemon_iterations()
+    assert sorted(made.launched_run_ids) == sorted([free, plain])
     assert node.launches == []
-    assert [made.told(run) for run in (free, plain)] == [[], []]
+    assert [made.list_bridge_messages(run) for run in (free, plain)] == [[], []]
 
 
 @pytest.mark.quick
-def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(made: Queue, node: FakeNode) -> None:
+def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(
+    made: RunQueue, node: FakeNode
+) -> None:
     submitted(made, "a", "b", "c", "other")
     (form,) = node.launches
     assert [unit.step for unit in form.steps] == ["a", "other"]
@@ -115,14 +131,14 @@ def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(made: Qu
     assert [unit.inputs for unit in form.later] == [[], []]
 
 
-def test_what_a_run_reads_from_outside_is_an_input(made: Queue, node: FakeNode) -> None:
+def test_what_a_run_reads_from_outside_is_an_input(made: RunQueue, node: FakeNode) -> None:
     submitted(made, "b", "c")
     (form,) = node.launches
     assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.steps] == [("b", ["a"])]
     assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
 
 
-def test_runs_are_told_apart_by_their_configuration(made: Queue, node: FakeNode) -> None:
+def test_runs_are_told_apart_by_their_configuration(made: RunQueue, node: FakeNode) -> None:
     for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
         made.submit("a", config={"ops": {"a": {"config": config}}})
     submitted(made, "a")
@@ -134,23 +150,23 @@ def test_runs_are_told_apart_by_their_configuration(made: Queue, node: FakeNode)
 
 
 def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
-    with launching(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
+    node.decisions["a"] = decide_defer
+    with open_launch_queue(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
         run = submitted(made, "a")
-        assert made.status(run) == "QUEUED"
-        tags = made.tags(run)
+        assert made.get_status(run) == "QUEUED"
+        tags = made.get_comity_tags(run)
         assert (tags["hold"], tags["outcome"], tags["needs"]) == (
             "held",
             "defer",
             "an approval by health/dpo",
         )
         assert tags["intent"] == b"a".hex().ljust(64, "0")
-        before = made.events(run)
-        made.turn(5)
+        before = made.list_event_types(run)
+        made.run_daemon_iterations(5)
         # Nothing is written while it waits, and it takes no place of others.
-        assert made.events(run) == before
+        assert made.list_event_types(run) == before
         other = submitted(made, "other")
-        assert list(made.launched) == [other]
+        assert list(made.launched_run_ids) == [other]
 
 
 @pytest.mark.quick
@@ -159,92 +175,99 @@ def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode
 def test_limits_of_the_instance_do_not_release_what_is_held(
     tmp_path: Path, node: FakeNode, limits: list[dict[str, Any]] | None
 ) -> None:
-    node.decisions["a"] = deferred
+    node.decisions["a"] = decide_defer
     concurrency = {"runs": {"max_concurrent_runs": 2, "tag_concurrency_limits": limits}}
-    with launching(tmp_path, node, concurrency=concurrency) as made:
+    with open_launch_queue(tmp_path, node, concurrency=concurrency) as made:
         run = made.submit("a")
-        made.turn(3)
-        assert (made.status(run), len(node.launches)) == ("QUEUED", 1)
+        made.run_daemon_iterations(3)
+        assert (made.get_status(run), len(node.launches)) == ("QUEUED", 1)
         ours = [made.submit("other", tags={"team": "x"}) for _ in range(2)]
-        made.turn(2)
-        assert list(made.launched) == (ours[:1] if limits else ours)
+        made.run_daemon_iterations(2)
+        assert list(made.launched_run_ids) == (ours[:1] if limits else ours)
 
 
-def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: Queue, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
+def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["a"] = decide_defer
     run = submitted(made, "a")
-    node.decisions["a"] = lambda form: replace(deferred(form), needs=[CodedReason("tier", message="tier 1")])
-    made.turn()
-    assert made.tags(run)["needs"] == "tier 1"
-    node.decisions["a"] = execute
-    made.turn()
-    assert list(made.launched) == [run]
-    assert made.tags(run)["hold"] == "released"
-    ((message, _),) = made.told(run)
+    node.decisions["a"] = lambda form: replace(
+        decide_defer(form), needs=[CodedReason("tier", message="tier 1")]
+    )
+    made.run_daemon_iterations()
+    assert made.get_comity_tags(run)["needs"] == "tier 1"
+    node.decisions["a"] = decide_execute
+    made.run_daemon_iterations()
+    assert list(made.launched_run_ids) == [run]
+    assert made.get_comity_tags(run)["hold"] == "released"
+    ((message, _),) = made.list_bridge_messages(run)
     assert message == "Comity: The run is permitted."
 
 
 def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
-    with fake_home() as home:
-        with FakeNode(home, {"a": deferred}, execute).running() as node:
-            node.governs("*/a")
-            with launching(tmp_path, node) as made:
+    with create_fake_node_directory() as home:
+        with FakeNode(home, {"a": decide_defer}, decide_execute).serve() as node:
+            node.set_governed_patterns("*/a")
+            with open_launch_queue(tmp_path, node) as made:
                 run = submitted(made, "a")
-        with launching(tmp_path, node) as made:
-            made.turn(3)
-            assert made.status(run) == "QUEUED"
-            with FakeNode(home, {}, execute, runs=node.runs).running():
-                made.turn()
-                assert list(made.launched) == [run]
+        with open_launch_queue(tmp_path, node) as made:
+            made.run_daemon_iterations(3)
+            assert made.get_status(run) == "QUEUED"
+            with FakeNode(home, {}, decide_execute, runs=node.runs).serve():
+                made.run_daemon_iterations()
+                assert list(made.launched_run_ids) == [run]
 
 
 @pytest.mark.quick
-def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: Queue, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
+def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["a"] = decide_defer
     run = submitted(made, "a")
     made.instance.run_coordinator.cancel_run(run)
-    assert made.status(run) == "CANCELED"
-    ((message, metadata),) = made.told(run)
+    assert made.get_status(run) == "CANCELED"
+    ((message, metadata),) = made.list_bridge_messages(run)
     assert message == (
         "The run was canceled while it was on hold."
         " Comity: The run is on hold. Waiting for: an approval by health/dpo."
     )
     votes = metadata["comity/votes"]
     assert votes == [{"step": "a", "member": "clinic-south.example", "vote": "defer"}]
-    made.turn()
-    assert list(made.launched) == []
+    made.run_daemon_iterations()
+    assert list(made.launched_run_ids) == []
 
 
 def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
-    with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
+    node.decisions["a"] = decide_defer
+    with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a")
-        since = made.time(run, "held_since")
+        since = made.get_tag_timestamp(run, "held_since")
         made.coordinator.poll_runs(since + 100)
-        assert made.status(run) == "QUEUED"
+        assert made.get_status(run) == "QUEUED"
         made.coordinator.poll_runs(since + 101)
-        assert made.status(run) == "FAILURE"
-        assert made.told(run)[0][0].startswith("The run exceeded the maximum hold time of 100 s.")
-        made.turn()
-        assert list(made.launched) == []
+        assert made.get_status(run) == "FAILURE"
+        assert made.list_bridge_messages(run)[0][0].startswith(
+            "The run exceeded the maximum hold time of 100 s."
+        )
+        made.run_daemon_iterations()
+        assert list(made.launched_run_ids) == []
 
 
 def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
-    with fake_home() as home:
-        node = FakeNode(home, {}, execute)
-        node.governs("*/a")
-        with launching(tmp_path, node) as made:
+    with create_fake_node_directory() as home:
+        node = FakeNode(home, {}, decide_execute)
+        node.set_governed_patterns("*/a")
+        with open_launch_queue(tmp_path, node) as made:
             run, free = made.submit("a"), made.submit("free")
-            made.turn()
-            assert list(made.launched) == [free]
-            assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "node_not_running")
-            with node.running():
-                made.turn()
+            made.run_daemon_iterations()
+            assert list(made.launched_run_ids) == [free]
+            assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == (
+                "QUEUED",
+                "node_not_running",
+            )
+            with node.serve():
+                made.run_daemon_iterations()
                 # Its node knows nothing of it yet: it is asked for after a pause.
-                assert made.status(run) == "QUEUED"
-                made.coordinator.poll_runs(made.time(run, "asked_at") + 11)
-                made.turn()
-                assert list(made.launched) == [free, run]
+                assert made.get_status(run) == "QUEUED"
+                made.coordinator.poll_runs(made.get_tag_timestamp(run, "asked_at") + 11)
+                made.run_daemon_iterations()
+                assert list(made.launched_run_ids) == [free, run]
 
 
 @pytest.mark.quick
@@ -254,7 +277,7 @@ def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
     line = (
         f'govern(defs, home="{node.home}", purpose="care", code_root="{tmp_path}", credential="{"c1" * 32}")'
     )
-    with launching(tmp_path, node, line) as made:
+    with open_launch_queue(tmp_path, node, line) as made:
         made.submit("a")
         submitted(made, "a", tags={"comity/ticket": "dGlja2V0"})
         named = sorted((form.credential, form.ticket) for form in node.launches)
@@ -265,15 +288,15 @@ def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
 
 
 def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = refused
+    node.decisions["a"] = decide_refuse
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
-    with launching(tmp_path, node, **retries) as made:
+    with open_launch_queue(tmp_path, node, **retries) as made:
         run = submitted(made, "a")
-        assert made.status(run) == "FAILURE"
-        assert made.run(run).tags["dagster/will_retry"] == "false"
-        tags = made.tags(run)
+        assert made.get_status(run) == "FAILURE"
+        assert made.get_run(run).tags["dagster/will_retry"] == "false"
+        tags = made.get_comity_tags(run)
         assert (tags["outcome"], tags["reason"]) == ("refuse", "purpose_not_allowed")
-        ((message, metadata),) = made.told(run)
+        ((message, metadata),) = made.list_bridge_messages(run)
         assert message == "Comity: The run was refused: the purpose is not allowed."
         rows = metadata["comity/table"]
         assert rows == [
@@ -289,7 +312,7 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
             "clinic-south.example",
             "board.example",
         }
-        assert list(made.launched) == []
+        assert list(made.launched_run_ids) == []
 
 
 @pytest.mark.parametrize(("given", "after"), [({}, "3"), ({"dagster/max_retries": "5"}, "5")])
@@ -297,28 +320,31 @@ def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
     tmp_path: Path, node: FakeNode, given: dict[str, str], after: str
 ) -> None:
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
-    with launching(tmp_path, node, **retries) as made:
-        node.decisions["a"] = refused
+    with open_launch_queue(tmp_path, node, **retries) as made:
+        node.decisions["a"] = decide_refuse
         run = submitted(made, "a", tags=given)
         # Dagster copies nearly all tags of a run to its re-execution.
-        copied = {tag: said for tag, said in made.run(run).tags.items() if tag != "dagster/will_retry"}
+        copied = {tag: said for tag, said in made.get_run(run).tags.items() if tag != "dagster/will_retry"}
         second = submitted(made, "a", tags=copied)
-        assert made.run(second).tags["dagster/will_retry"] == "false"
-        node.decisions["a"] = execute
+        assert made.get_run(second).tags["dagster/will_retry"] == "false"
+        node.decisions["a"] = decide_execute
         # As the gate of a step leaves it that was refused.
-        step = build_no_retry_tags(made.run(second), RETRY_ON_FAILURE_TAG, "false")
+        step = build_no_retry_tags(made.get_run(second), RETRY_ON_FAILURE_TAG, "false")
         third = submitted(made, "a", tags=copied | step)
-        assert list(made.launched) == [third]
-        tags = made.run(third).tags
+        assert list(made.launched_run_ids) == [third]
+        tags = made.get_run(third).tags
         assert (tags["dagster/max_retries"], tags["dagster/retry_on_asset_or_op_failure"]) == (after, "true")
 
 
 def test_definitions_that_nobody_governed_make_nothing_governed(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node, "pass") as made:
+    with open_launch_queue(tmp_path, node, "pass") as made:
         run, free = made.submit("a"), made.submit("free")
-        made.turn()
-        assert list(made.launched) == [free]
-        assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "definitions_not_governed")
+        made.run_daemon_iterations()
+        assert list(made.launched_run_ids) == [free]
+        assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == (
+            "FAILURE",
+            "definitions_not_governed",
+        )
 
 
 def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, node: FakeNode) -> None:
@@ -327,71 +353,75 @@ def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, nod
         f'two = govern(dg.Definitions(assets=[other]), home="{node.home}", purpose="study", code_root="{tmp_path}")\n'
         "defs = dg.Definitions.merge(one, two)"
     )
-    with launching(tmp_path, node, line) as made:
+    with open_launch_queue(tmp_path, node, line) as made:
         run = submitted(made, "a")
-        assert (list(made.launched), node.launches) == ([run], [])
+        assert (list(made.launched_run_ids), node.launches) == ([run], [])
 
 
 @pytest.mark.quick
-def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(made: Queue, node: FakeNode) -> None:
+def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
+    made: RunQueue, node: FakeNode
+) -> None:
     run = made.submit("a")
 
     def cancelled(form: StepRequest) -> StepResponse:
-        made.instance.report_run_canceled(made.run(run))
-        return execute(form)
+        made.instance.report_run_canceled(made.get_run(run))
+        return decide_execute(form)
 
     node.decisions["a"] = cancelled
-    made.turn()
-    assert (made.status(run), list(made.launched)) == ("CANCELED", [])
+    made.run_daemon_iterations()
+    assert (made.get_status(run), list(made.launched_run_ids)) == ("CANCELED", [])
 
 
 @pytest.mark.quick
-def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(made: Queue, node: FakeNode) -> None:
+def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
+    made: RunQueue, node: FakeNode
+) -> None:
     run = made.submit("a")
 
     def overtaken(form: StepRequest) -> StepResponse:
         made.instance.add_run_tags(run, {"comity/launch": "deciding 0123456789abcdef"})
-        return execute(form)
+        return decide_execute(form)
 
-    node.decisions["a"] = [overtaken, execute]
-    made.turn()
-    assert (made.status(run), list(made.launched)) == ("STARTING", [])
+    node.decisions["a"] = [overtaken, decide_execute]
+    made.run_daemon_iterations()
+    assert (made.get_status(run), list(made.launched_run_ids)) == ("STARTING", [])
     # Where the other one is no more either, it begins anew.
     made.coordinator.poll_runs(time.time() + LAUNCH_S_MAX + 1)
-    made.turn()
-    assert list(made.launched) == [run]
+    made.run_daemon_iterations()
+    assert list(made.launched_run_ids) == [run]
 
 
 def test_what_is_too_large_for_one_intent_ends_with_a_reason(
-    made: Queue, monkeypatch: pytest.MonkeyPatch
+    made: RunQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from comity.dagster_bridge.introspection import asset_facts
 
     monkeypatch.setattr(asset_facts, "INTENT_PARTITIONS_MAX", 3)
     run = submitted(made, "days", partition="mon", last="thu")
-    assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-    assert "Run it in smaller partition ranges" in made.told(run)[0][0]
+    assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("FAILURE", "facts_invalid")
+    assert "Run it in smaller partition ranges" in made.list_bridge_messages(run)[0][0]
 
 
 @pytest.mark.quick
-def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: Queue, node: FakeNode) -> None:
-    node.otherwise = deferred
+def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: RunQueue, node: FakeNode) -> None:
+    node.otherwise = decide_defer
     run = submitted(made, "days", partition="sunday")
-    assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-    assert "Partition sunday does not exist" in made.told(run)[0][0]
+    assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("FAILURE", "facts_invalid")
+    assert "Partition sunday does not exist" in made.list_bridge_messages(run)[0][0]
     assert node.launches == []
 
 
 @pytest.mark.quick
-def test_an_answer_that_is_no_decision_holds_the_run(made: Queue, node: FakeNode) -> None:
+def test_an_answer_that_is_no_decision_holds_the_run(made: RunQueue, node: FakeNode) -> None:
     """It is not for each step, or a proxy has found no node."""
     run = made.submit("a")
     node.raw = b'{"steps": [], "later": []}'
-    made.turn()
-    assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "answer_invalid")
+    made.run_daemon_iterations()
+    assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("QUEUED", "answer_invalid")
     node.raw, node.status = b"default backend - 404", 404
     run = submitted(made, "a")
-    assert (made.status(run), made.tags(run)["hold"]) == ("QUEUED", "held")
+    assert (made.get_status(run), made.get_comity_tags(run)["hold"]) == ("QUEUED", "held")
 
 
 @pytest.mark.parametrize(
@@ -404,31 +434,31 @@ def test_an_answer_that_is_no_decision_holds_the_run(made: Queue, node: FakeNode
     ],
 )
 def test_tags_that_somebody_else_wrote_decide_nothing(
-    made: Queue, node: FakeNode, tags: dict[str, str]
+    made: RunQueue, node: FakeNode, tags: dict[str, str]
 ) -> None:
-    node.decisions["a"] = refused
+    node.decisions["a"] = decide_refuse
     run = submitted(made, "a", tags=tags)
     made.coordinator.poll_runs(time.time() + 30)
-    made.turn()
-    assert (made.status(run), list(made.launched)) == ("FAILURE", [])
+    made.run_daemon_iterations()
+    assert (made.get_status(run), list(made.launched_run_ids)) == ("FAILURE", [])
 
 
 def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
-    with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
+    node.decisions["a"] = decide_defer
+    with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a", tags={"comity/hold": "held", "comity/held_since": "99999999999"})
         made.coordinator.poll_runs(time.time() + 200)
-        assert made.status(run) == "FAILURE"
+        assert made.get_status(run) == "FAILURE"
 
 
 @pytest.mark.quick
-def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: Queue, node: FakeNode) -> None:
+def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: RunQueue, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
-    node.decisions["a"] = refused
+    node.decisions["a"] = decide_refuse
     (child,) = narrowed(made, submitted(made, "a", "one", "two"))
-    made.turn()
+    made.run_daemon_iterations()
     node.decisions["parts"] = only(("one", ""))
-    again = submitted(made, "one", "two", tags=made.run(child).tags)
+    again = submitted(made, "one", "two", tags=made.get_run(child).tags)
     assert (node.launches[-1].run, node.launches[-1].continues) == (again, "")
     assert narrowed(made, again) == [compute_continuation_id(again)]
 
@@ -436,41 +466,41 @@ def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: Queue, 
 # What is narrowed
 
 
-def narrowed(made: Queue, run: str) -> list[str]:
-    assert made.status(run) == "CANCELED"
-    return made.tags(run)["narrowed_to"].split(", ")
+def narrowed(made: RunQueue, run: str) -> list[str]:
+    assert made.get_status(run) == "CANCELED"
+    return made.get_comity_tags(run)["narrowed_to"].split(", ")
 
 
-def assets_left(made: Queue, run: str) -> set[str]:
+def assets_left(made: RunQueue, run: str) -> set[str]:
     (child,) = narrowed(made, run)
-    return {key.to_user_string() for key in made.run(child).asset_selection}
+    return {key.to_user_string() for key in made.get_run(child).asset_selection}
 
 
-def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: Queue, node: FakeNode) -> None:
-    node.decisions["a"] = refused
+def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["a"] = decide_refuse
     # The configuration of what is left out goes along, and is the same for the node.
     config = {"ops": {"a": {"config": 1}, "other": {"config": 2}}}
     tags = {"team": "x", "comity/ticket": "", "comity/purpose": "audit"}
     run = submitted(made, "a", "b", "c", "other", tags=tags, config=config)
     child = compute_continuation_id(run)
     assert narrowed(made, run) == [child]
-    found = made.run(child)
+    found = made.get_run(child)
     assert {key.to_user_string() for key in found.asset_selection or ()} == {"other"}
     assert (found.parent_run_id, found.root_run_id, found.tags["team"]) == (run, run, "x")
-    assert made.tags(child) == {"continues": run, "ticket": "", "purpose": "audit"}
-    made.turn()
-    assert list(made.launched) == [child]
+    assert made.get_comity_tags(child) == {"continues": run, "ticket": "", "purpose": "audit"}
+    made.run_daemon_iterations()
+    assert list(made.launched_run_ids) == [child]
     assert [(form.run, form.continues) for form in node.launches] == [(run, ""), (child, run)]
     assert len({(form.configuration, form.purpose) for form in node.launches}) == 1
-    ((_, metadata),) = made.told(run)
+    ((_, metadata),) = made.list_bridge_messages(run)
     assert metadata["comity/run_0"] == child
 
 
-def test_what_is_foreseen_to_be_refused_is_not_begun(made: Queue, node: FakeNode) -> None:
-    node.decisions["b"] = refused
+def test_what_is_foreseen_to_be_refused_is_not_begun(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["b"] = decide_refuse
     run = submitted(made, "a", "b", "c")
     assert assets_left(made, run) == {"a"}
-    rows = made.told(run)[0][1]["comity/table"]
+    rows = made.list_bridge_messages(run)[0][1]["comity/table"]
     assert [(row["step"], row["outcome"]) for row in rows] == [
         ("a", "execute"),
         ("b", "refuse (foreseen)"),
@@ -478,32 +508,32 @@ def test_what_is_foreseen_to_be_refused_is_not_begun(made: Queue, node: FakeNode
     ]
 
 
-def test_a_deferral_that_is_foreseen_keeps_nothing_back(made: Queue, node: FakeNode) -> None:
-    node.decisions["b"] = deferred
+def test_a_deferral_that_is_foreseen_keeps_nothing_back(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["b"] = decide_defer
     run = submitted(made, "a", "b")
-    assert list(made.launched) == [run]
+    assert list(made.launched_run_ids) == [run]
 
 
 def only(*slots: tuple[str, str]) -> Any:
     def decide(form: Any) -> Any:
-        answer = execute(form)
+        answer = decide_execute(form)
         kept = [each for each in answer.outputs if (each.asset.partition("/")[2], each.partition) in slots]
         return replace(answer, outcome="restrict", outputs=kept)
 
     return decide
 
 
-def test_a_range_of_partitions_is_made_in_its_permitted_parts(made: Queue, node: FakeNode) -> None:
-    node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), execute]
+def test_a_range_of_partitions_is_made_in_its_permitted_parts(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), decide_execute]
     run = submitted(made, "days", partition="mon", last="thu")
     first, second = narrowed(made, run)
-    tags = made.run(first).tags
+    tags = made.get_run(first).tags
     assert (tags["dagster/partition"], "dagster/asset_partition_range_start" in tags) == ("mon", False)
-    tags = made.run(second).tags
+    tags = made.get_run(second).tags
     found = tuple(tags[f"dagster/asset_partition_range_{end}"] for end in ("start", "end"))
     assert found == ("wed", "thu")
-    made.turn()
-    assert sorted(made.launched) == sorted([first, second])
+    made.run_daemon_iterations()
+    assert sorted(made.launched_run_ids) == sorted([first, second])
     asked = [[each.partition for each in form.steps[0].outputs] for form in node.launches]
     assert sorted(asked) == [["mon"], ["mon", "tue", "wed", "thu"], ["wed", "thu"]]
 
@@ -513,54 +543,54 @@ def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path
     """Dagster takes `mon|north` to `wed|west` for three days of two places: `tue|east` would be lost."""
     every = [f"{day}|{site}" for day in ("mon", "tue", "wed") for site in ("east", "north", "west")]
     wanted = [each for each in every if each not in ("mon|east", "wed|north")]
-    node.governs("*/places")
-    node.decisions["places"] = [only(*(("places", each) for each in wanted)), execute]
-    with launching(tmp_path, node) as made:
+    node.set_governed_patterns("*/places")
+    node.decisions["places"] = [only(*(("places", each) for each in wanted)), decide_execute]
+    with open_launch_queue(tmp_path, node) as made:
         run = submitted(made, "places", partition=every[0], last=every[-1])
         runs = narrowed(made, run)
-        made.turn()
-        assert sorted(made.launched) == sorted(runs)
+        made.run_daemon_iterations()
+        assert sorted(made.launched_run_ids) == sorted(runs)
         asked = [[each.partition for each in form.steps[0].outputs] for form in node.launches[1:]]
         assert sorted(asked) == [wanted[:2], wanted[2:5], wanted[5:6], wanted[6:]]
-        tags = made.run(runs[-1]).tags
+        tags = made.get_run(runs[-1]).tags
         found = {name: tags[f"dagster/partition{name}"] for name in ("", "/day", "/site")}
         assert found == {"": "wed|west", "/day": "wed", "/site": "west"}
 
 
 @pytest.mark.quick
-def test_assets_that_are_made_together_are_made_together_or_not(made: Queue, node: FakeNode) -> None:
+def test_assets_that_are_made_together_are_made_together_or_not(made: RunQueue, node: FakeNode) -> None:
     node.decisions["whole"] = only(("left", ""))
     node.decisions["parts"] = only(("one", ""))
     run = submitted(made, "left", "right", "one", "two")
     assert assets_left(made, run) == {"one"}
 
 
-def test_a_narrowed_run_may_be_narrowed_again(made: Queue, node: FakeNode) -> None:
-    node.decisions["a"] = refused
+def test_a_narrowed_run_may_be_narrowed_again(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["a"] = decide_refuse
     run = submitted(made, "a", "other", "one", "two")
     (child,) = narrowed(made, run)
-    node.decisions["other"] = refused
-    made.turn()
+    node.decisions["other"] = decide_refuse
+    made.run_daemon_iterations()
     (grandchild,) = narrowed(made, child)
     assert grandchild == compute_continuation_id(run, 1)
-    assert made.tags(grandchild)["continues"] == run
+    assert made.get_comity_tags(grandchild)["continues"] == run
 
 
 # Without the queue
 
 
 def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
+    node.decisions["a"] = decide_defer
     coordinator = {"module": "dagster._core.run_coordinator", "class": "DefaultRunCoordinator"}
-    with launching(tmp_path, node, run_coordinator=coordinator) as made:
+    with open_launch_queue(tmp_path, node, run_coordinator=coordinator) as made:
         run = made.submit("a")
-        assert made.status(run) == "FAILURE"
-        ((message, _),) = made.told(run)
+        assert made.get_status(run) == "FAILURE"
+        ((message, _),) = made.list_bridge_messages(run)
         assert message == "Comity: The run is on hold. Waiting for: an approval by health/dpo."
 
 
-def test_ungoverned_units_of_a_governed_run_go_along(made: Queue, node: FakeNode) -> None:
-    node.decisions["free"] = ungoverned
-    node.decisions["a"] = refused
+def test_ungoverned_units_of_a_governed_run_go_along(made: RunQueue, node: FakeNode) -> None:
+    node.decisions["free"] = decide_ungoverned
+    node.decisions["a"] = decide_refuse
     run = submitted(made, "a", "free")
     assert assets_left(made, run) == {"free"}

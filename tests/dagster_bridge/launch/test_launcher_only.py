@@ -12,9 +12,9 @@ import pytest
 from dagster._daemon.run_coordinator.queued_run_coordinator_daemon import QueuedRunCoordinatorDaemon
 
 from dagster_runs import NO_COMPUTE_LOGS
-from fake_node import FakeNode, deferred, execute, refused
-from launching import launching
-from machine_tools import ROOT
+from fake_node import FakeNode, decide_defer, decide_execute, decide_refuse
+from launch_gate_project import open_launch_queue
+from system_tools import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
@@ -30,10 +30,10 @@ defs = dg.Definitions([count])
 
 
 def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: FakeNode) -> None:
-    node.governs("*/a", "*/other")
-    node.decisions = {"a": deferred, "other": refused}
+    node.set_governed_patterns("*/a", "*/other")
+    node.decisions = {"a": decide_defer, "other": decide_refuse}
     coordinator = {"module": "dagster", "class": "QueuedRunCoordinator"}
-    with launching(tmp_path, node, run_coordinator=coordinator) as runs:
+    with open_launch_queue(tmp_path, node, run_coordinator=coordinator) as runs:
 
         def launch(*assets: str) -> str:
             run = runs.submit(*assets)
@@ -41,11 +41,19 @@ def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: Fak
             return run
 
         waiting, denied = launch("a"), launch("other")
-        assert (runs.status(waiting), runs.status(denied), runs.launched) == ("FAILURE", "FAILURE", [])
-        assert "an approval by health/dpo" in runs.told(waiting)[0][0]
-        node.decisions["a"] = execute
+        assert (runs.get_status(waiting), runs.get_status(denied), runs.launched_run_ids) == (
+            "FAILURE",
+            "FAILURE",
+            [],
+        )
+        assert "an approval by health/dpo" in runs.list_bridge_messages(waiting)[0][0]
+        node.decisions["a"] = decide_execute
         approved, split, ungoverned = launch("a"), launch("a", "other"), launch("free")
-        assert set(runs.launched) == {approved, runs.tags(split)["narrowed_to"], ungoverned}
+        assert set(runs.launched_run_ids) == {
+            approved,
+            runs.get_comity_tags(split)["narrowed_to"],
+            ungoverned,
+        }
 
 
 def test_workers_without_comity_run_if_only_the_launcher_is_configured(tmp_path: Path) -> None:

@@ -21,9 +21,9 @@ from comity.node.launching.ticket_tags import (
     build_ticket_tags,
     read_ticket_from_tags,
 )
-from fake_node import FakeNode, deferred, execute, fake_home, refused
-from launching import launching
-from postgresql import postgresql
+from fake_node import FakeNode, create_fake_node_directory, decide_defer, decide_execute, decide_refuse
+from launch_gate_project import open_launch_queue
+from postgresql_server import run_postgresql
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -34,7 +34,7 @@ NOISE = random.Random(1)
 def waits(form: StepRequest) -> StepResponse:
     """Held with a long reason, in an alphabet of three bytes a letter."""
     reason = "".join(chr(NOISE.randrange(0x4E00, 0x9FA5)) for _ in range(1_000))
-    return replace(deferred(form), needs=[CodedReason("approval", message=reason)])
+    return replace(decide_defer(form), needs=[CodedReason("approval", message=reason)])
 
 
 def test_a_short_ticket_leaves_nothing_of_a_longer_one() -> None:
@@ -56,23 +56,23 @@ def test_long_tickets_and_reasons_fit_into_postgresql(tmp_path: Path) -> None:
     tags = build_ticket_tags(ticket)
     assert (len(tags), tags[TICKET_TAG]) == (14, text[:2_000])
     with (
-        fake_home() as home,
-        FakeNode(home, {"b": refused, "other": waits}, execute).running() as node,
-        postgresql("UTC") as url,
-        launching(tmp_path, node, storage={"postgres": {"postgres_url": url}}) as made,
+        create_fake_node_directory() as home,
+        FakeNode(home, {"b": decide_refuse, "other": waits}, decide_execute).serve() as node,
+        run_postgresql("UTC") as url,
+        open_launch_queue(tmp_path, node, storage={"postgres": {"postgres_url": url}}) as made,
     ):
-        node.governs("*/a", "*/b", "*/other")
+        node.set_governed_patterns("*/a", "*/b", "*/other")
         run = made.submit("a", "b", tags=tags)
         waiting = made.submit("other", tags=tags)
-        made.turn()
-        assert made.status(waiting) == "QUEUED"
-        assert made.tags(waiting)["needs"].endswith("...")
+        made.run_daemon_iterations()
+        assert made.get_status(waiting) == "QUEUED"
+        assert made.get_comity_tags(waiting)["needs"].endswith("...")
         # Somebody signs a short ticket for a run that had a long one.
         short = base64.b64encode(b"short").decode()
         signed = HeldRunStatus(waiting, "decided", ticket=short)
-        made.coordinator._update_held_run(made.launcher, made.run(waiting), signed, time.time())
-        assert read_ticket_from_tags(made.run(waiting).tags) == short
+        made.coordinator._update_held_run(made.launcher, made.get_run(waiting), signed, time.time())
+        assert read_ticket_from_tags(made.get_run(waiting).tags) == short
         # The part of the run that is permitted takes the ticket along.
-        assert made.status(run) == "CANCELED"
-        made.turn()
+        assert made.get_status(run) == "CANCELED"
+        made.run_daemon_iterations()
         assert [form.ticket for form in node.launches if form.steps[0].step == "a"] == [text, text]

@@ -16,10 +16,10 @@ from comity.node.client.step_schemas import CodedReason, GovernanceSummary, Part
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from comity.steps.storage.exchange.bucket import BucketExchange
-from dagster_runs import failure
-from fake_node import MEMBER, FakeNode, execute, fake_home
-from s3_server import bucket, s3_server
-from sidecars import sidecar
+from dagster_runs import get_step_failure
+from fake_node import MEMBER, FakeNode, create_fake_node_directory, decide_execute
+from s3_server import create_bucket, run_s3_server
+from sidecars import build_sidecar
 
 # What these tests make are numbers, which no IO manager binds to lineage.
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
@@ -65,7 +65,7 @@ def test_a_partners_asset_appears_with_its_provenance(node: FakeNode) -> None:
     assert "dagster/column_schema" not in spec.metadata
     assert spec.partitions_def is None
     # Dagster takes it as an external asset, and a step names it whole.
-    node.otherwise = execute
+    node.otherwise = decide_execute
 
     # Not deps=[spec]: Dagster 1.12 makes that a name, in which it takes no dot.
     @dg.asset(ins={"south": dg.AssetIn(spec.key, dagster_type=dg.Nothing)})
@@ -117,14 +117,16 @@ def test_what_lies_in_the_exchange_is_what_partners_publish(
 @pytest.mark.slow
 def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
     node.published = [published(), replace(published(), asset="clinic-south.example/unpublished")]
-    with s3_server() as options:
-        store = bucket(options, "study")
+    with run_s3_server() as options:
+        store = create_bucket(options, "study")
         given: dict[str, Any] = {"exchange": store.address, "exchange_options": store.options}
-        BucketExchange(*given.values()).write("clinic-south.example/released.csv", b"1", sidecar(1, b"1"))
+        BucketExchange(*given.values()).write(
+            "clinic-south.example/released.csv", b"1", build_sidecar(1, b"1")
+        )
         (spec,) = partner_assets(node.home, **given)
         assert spec.key.path[-1] == "released"
     assert partner_assets(node.home, **given) == [spec]
-    with fake_home() as other:
+    with create_fake_node_directory() as other:
         uncached = partner_assets(other, client=NodeClient.from_directory(node.home), **given)
     assert spec.key in [listed.key for listed in uncached]
 
@@ -134,7 +136,7 @@ def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(
 ) -> None:
     exchange = exchange_with(tmp_path, ("by/day", "2024-01/02"), ("by/day", "2024-01/03"))
     exchange_with(tmp_path, ("own", ""), member=MEMBER)
-    node.governs("*/released")
+    node.set_governed_patterns("*/released")
     row = replace(published("2024-01/02"), asset="clinic-south.example/by/day")
 
     def learn(form: ReadRequest) -> None:
@@ -208,7 +210,7 @@ def test_a_requester_signs_one_ticket_for_a_run(node: FakeNode) -> None:
         asked.append(facts)
         return b"ticket"
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     requester = Requester(credential="c1" * 32, sign_ticket=sign)
     result = materialize(node, *tables(), requester=requester, purpose="survival_study")
     assert result.success
@@ -224,7 +226,7 @@ def test_a_requester_signs_one_ticket_for_a_run(node: FakeNode) -> None:
 def test_a_ticket_may_lie_in_a_file(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "ticket"
     path.write_bytes(b"signed before")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     monkeypatch.setenv("COMITY_TICKET", str(path))
     assert materialize(node, *tables()).success
     assert {base64.b64decode(form.ticket) for form in node.steps} == {b"signed before"}
@@ -238,8 +240,8 @@ def test_without_the_ticket_that_was_named_nothing_runs(
     path = tmp_path / "ticket"
     if content is not None:
         path.write_bytes(content)
-    node.otherwise = execute
-    assert "ticket" in failure(materialize(node, *tables(), ticket=path), "released")[0]
+    node.otherwise = decide_execute
+    assert "ticket" in get_step_failure(materialize(node, *tables(), ticket=path), "released")[0]
     assert node.steps == []
 
 
@@ -267,6 +269,6 @@ def test_a_socket_and_a_token_do_where_the_home_is_out_of_reach(node: FakeNode) 
         revision="4f2a",
         unbound_writes="allow",
     )
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert dg.materialize(made).success
     assert (node.steps[0].location, node.steps[0].revision) == ("hospital", "4f2a")

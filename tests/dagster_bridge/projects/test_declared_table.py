@@ -14,9 +14,9 @@ from comity.dagster_bridge.projects.program import load_governed_project
 from comity.node.client import ReadRequest
 from comity.node.client.runner_pipe import ExtractTableSpec
 from comity.steps.agent_queries.sources import PartitionLookup, create_sources
-from dagster_runs import failure
-from studies import NORTH
-from warehouse_clinic import PATIENTS, running_clinic
+from dagster_runs import get_step_failure
+from study_coalitions import NORTH
+from warehouse_clinic import PATIENTS, run_warehouse_clinic
 
 PROJECT = """
 import dagster as dg
@@ -66,7 +66,7 @@ defs = govern(
 def project(tmp_path_factory):
     """The node, the file of the definitions, and the report of their adoption."""
     folder = tmp_path_factory.mktemp("warehouse")
-    with running_clinic() as node, pytest.MonkeyPatch.context() as patch:
+    with run_warehouse_clinic() as node, pytest.MonkeyPatch.context() as patch:
         patch.setenv("WAREHOUSE_FILE", str(folder / "w.duckdb"))
         patch.setattr(sys, "path", list(sys.path))
         patch.chdir(folder)
@@ -158,5 +158,5 @@ def test_a_trial_leaves_the_table_of_production_alone(project, tmp_path):
         "outside": "outside.invalid",
     }
     result = materialized(load_governed_project(file=str(file), module="", search=[], **options))
-    assert failure(result, "out__export")[1]["comity/causes"][0]["code"] == "preview_not_apart"
+    assert get_step_failure(result, "out__export")[1]["comity/causes"][0]["code"] == "preview_not_apart"
     assert ("export",) not in sql("show tables from s")

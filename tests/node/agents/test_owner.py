@@ -9,15 +9,30 @@ from dataclasses import dataclass
 
 import pytest
 
-from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
+from agents import (
+    PATIENTS,
+    POLICY,
+    RULES,
+    CredentialHolder,
+    create_agent,
+    create_officer,
+    create_query_member,
+    write_asset_version,
+)
 from comity.node.client import NodeError
 from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from studies import Member, Studies, eventually, policy, studies
+from study_coalitions import (
+    StudyHarness,
+    StudyMember,
+    build_policy_toml,
+    run_study_harness,
+    wait_until_truthy,
+)
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-owner")]
 
-STUDY = policy({"*/released": "shared", "*/pooled": "shared"})
+STUDY = build_policy_toml({"*/released": "shared", "*/pooled": "shared"})
 APPROVED = """
 @id("asked") @mode("defer") @reason("asked") @needs("approval(class=officer)")
 forbid(principal, action == Action::"materialize", resource is Asset)
@@ -31,41 +46,45 @@ SLOW = "SELECT sum(hash(range) % 7 * age) AS total FROM patients, range(20000000
 class Clinic:
     """A clinic with rules of its own, in a study with an institute. Its lead may delegate in both."""
 
-    here: Studies
-    member: Member
-    institute: Member
-    leads: dict[str, Holder]
+    here: StudyHarness
+    member: StudyMember
+    institute: StudyMember
+    leads: dict[str, CredentialHolder]
 
     @property
     def key(self) -> tuple[object, ...]:
         return "--key", self.leads["own"].key
 
-    def agent(self, *options: object, coalitions: tuple[str, ...] = ("own", "study")) -> Holder:
-        made = Holder.new(self.member, "agent")
+    def agent(self, *options: object, coalitions: tuple[str, ...] = ("own", "study")) -> CredentialHolder:
+        made = CredentialHolder.create(self.member, "agent")
         for name in coalitions:
-            made.issue(*(options or ("--read", "**", "--asset", "drafts/**")), under=self.leads[name])
+            made.issue_credential(
+                *(options or ("--read", "**", "--asset", "drafts/**")), under=self.leads[name]
+            )
         return made
 
-    def state_at_partner(self, one: Holder) -> str:
+    def state_at_partner(self, one: CredentialHolder) -> str:
         return self.institute.comity("agent", "show", one.name)["state"]
 
 
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
-    with studies() as here:
-        member, institute = serving(here), here.member("institute.example")
-        here.found("own", [member], POLICY.replace('"*/**"', '"*/notes"'), RULES)
-        here.found("study", [member, institute], STUDY, APPROVED)
-        put(member, "patients", PATIENTS)
-        put(member, "notes", {"note": ["a"]})
-        put(member, "released", {"n": [6]})
-        copy = put(institute, "pooled", {"total": [12]})
+    with run_study_harness() as here:
+        member, institute = create_query_member(here), here.member("institute.example")
+        here.create_coalition("own", [member], POLICY.replace('"*/**"', '"*/notes"'), RULES)
+        here.create_coalition("study", [member, institute], STUDY, APPROVED)
+        write_asset_version(member, "patients", PATIENTS)
+        write_asset_version(member, "notes", {"note": ["a"]})
+        write_asset_version(member, "released", {"n": [6]})
+        copy = write_asset_version(institute, "pooled", {"total": [12]})
         exchange = member.home / "data/institute.example"
         exchange.mkdir()
         (exchange / copy.name).write_bytes(copy.read_bytes())
-        lead = Holder.new(member, "person")
+        lead = CredentialHolder.create(member, "person")
         leads = {
-            name: Holder(member, lead.name, lead.key).issue("--delegations", 2, "--coalition", name)
+            name: CredentialHolder(member, lead.name, lead.key).issue_credential(
+                "--delegations", 2, "--coalition", name
+            )
             for name in ("own", "study")
         }
         yield Clinic(here, member, institute, leads)
@@ -73,32 +92,36 @@ def clinic() -> Iterator[Clinic]:
 
 def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Clinic) -> None:
     one = clinic.agent()
-    assert one.rows("SELECT n, count(*) FROM released, patients GROUP BY 1") == [(6, 6)]
-    starts = len(clinic.member.records("own", "start"))
+    assert one.query_rows("SELECT n, count(*) FROM released, patients GROUP BY 1") == [(6, 6)]
+    starts = len(clinic.member.list_records("own", "start"))
     with ThreadPoolExecutor() as pool:
-        making = pool.submit(one.call, "make", sql=SLOW, asset="drafts/slow")
-        eventually(lambda: len(clinic.member.records("own", "start")) > starts)
-        asking = pool.submit(one.call, "query", sql="SELECT age FROM patients")
-        eventually(lambda: one.calls()[0]["tool"] == "query")
+        making = pool.submit(one.call_tool, "make", sql=SLOW, asset="drafts/slow")
+        wait_until_truthy(lambda: len(clinic.member.list_records("own", "start")) > starts)
+        asking = pool.submit(one.call_tool, "query", sql="SELECT age FROM patients")
+        wait_until_truthy(lambda: one.list_tool_calls()[0]["tool"] == "query")
         said = clinic.member.comity("agent", "suspend", one.name.partition("/")[2])
     assert {each["coalition"]: each["acknowledged"] for each in said["suspensions"]} == {
         "own": ["clinic.example"],
         "study": ["clinic.example", "institute.example"],
     }
     assert clinic.state_at_partner(one) == "suspended"
-    for answer in (making.result(), asking.result(), one.call("assets")):
+    for answer in (making.result(), asking.result(), one.call_tool("assets")):
         assert (answer["code"], answer.get("rows", [])) == ("agent_suspended", [])
     assert not list((clinic.member.home / "results").rglob("*slow*"))
     assert not clinic.member.comity("agent", "suspend", one.name)["suspensions"]
 
-    assert "Pass the delegator's key with --key" in clinic.member.says("agent", "resume", one.name, status=2)
+    assert "Pass the delegator's key with --key" in clinic.member.run_for_output(
+        "agent", "resume", one.name, status=2
+    )
     resumed = clinic.member.comity("agent", "resume", one.name, *clinic.key)["credentials"]
     assert [each["delegators"] for each in resumed] == [
         [f"spiffe://clinic.example/{clinic.leads['own'].name}"]
     ] * 2
-    assert one.rows("FROM released") == [(6,)]
-    assert "is not suspended" in clinic.member.says("agent", "resume", one.name, *clinic.key, status=2)
-    shown = clinic.member.says("agent", "show", one.name)
+    assert one.query_rows("FROM released") == [(6,)]
+    assert "is not suspended" in clinic.member.run_for_output(
+        "agent", "resume", one.name, *clinic.key, status=2
+    )
+    shown = clinic.member.run_for_output("agent", "show", one.name)
     for words in (
         "delegated by person/",
         "can read */**; can materialize drafts/**",
@@ -112,21 +135,21 @@ def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Cl
 def test_narrowing_only_takes_away(clinic: Clinic) -> None:
     reads = ("--read", "patients", "--read", "notes")
     one = clinic.agent(*reads, "--asset", "drafts/**", "--rows-per-answer", 4, coalitions=("own",))
-    one.issue("--read", "clinic.example/**", "--rows-per-answer", 4, under=clinic.leads["study"])
+    one.issue_credential("--read", "clinic.example/**", "--rows-per-answer", 4, under=clinic.leads["study"])
     narrow = ("agent", "narrow", one.name, *clinic.key)
     for wider in (("--read", "institute.example/pooled"), ("--asset", "patients"), ("--rows-per-answer", 5)):
-        assert "exceed the current permissions" in clinic.member.says(*narrow, *wider, status=2)
-    assert "Specify at least one restriction" in clinic.member.says(*narrow, status=2)
-    said = clinic.member.says(
+        assert "exceed the current permissions" in clinic.member.run_for_output(*narrow, *wider, status=2)
+    assert "Specify at least one restriction" in clinic.member.run_for_output(*narrow, status=2)
+    said = clinic.member.run_for_output(
         *narrow, "--read", "patients", "--read", "*/released", "--read-only", "--rows-per-answer", 2
     )
     # Partners do not learn the name of an internal asset.
     assert "New permissions in own: can read patients; can materialize nothing" in said
     assert "New permissions in study: can read released; can materialize nothing" in said
     assert "In study, acknowledged by clinic.example, institute.example (all members)" in said
-    assert one.call("query", sql="FROM notes")["code"] == "table_unknown"
-    assert one.call("make", sql="FROM patients", asset="drafts/a")["code"] == "asset_wrong"
-    answer = one.call("query", sql="FROM patients", rows=100)
+    assert one.call_tool("query", sql="FROM notes")["code"] == "table_unknown"
+    assert one.call_tool("make", sql="FROM patients", asset="drafts/a")["code"] == "asset_wrong"
+    answer = one.call_tool("query", sql="FROM patients", rows=100)
     assert (len(answer["rows"]), answer["cut"]) == (2, True)
     # The voters refuse the wider credential, too, whichever program asks under it.
     assert "credential_revoked" in {
@@ -138,52 +161,54 @@ def test_narrowing_only_takes_away(clinic: Clinic) -> None:
 def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clinic) -> None:
     one = clinic.agent("--asset", "**", coalitions=("own",))
     words = ("agent", "narrow", one.name, *clinic.key, "--read", "notes")
-    assert "--read would have no effect" in clinic.member.says(*words, status=2)
+    assert "--read would have no effect" in clinic.member.run_for_output(*words, status=2)
     (new,) = clinic.member.comity(*words, "--asset", "drafts/**")["credentials"]
     assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
 
 
 def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> None:
     one = clinic.agent("--read", "notes", "--requests-per-day", 3, "--delegations", 1, coalitions=("own",))
-    below = agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
+    below = create_agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
     # A failed query counts, too. This one needs no runner.
-    assert one.call("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
-    assert below.rows("FROM notes") == [("a",)]
+    assert one.call_tool("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
+    assert below.query_rows("FROM notes") == [("a",)]
     clinic.here.restart(clinic.member)
-    clinic.here.until_all(clinic.member, "study")
-    assert below.call("assets")["requests_left"] == 1
-    assert below.call("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
-    assert [each.call("query", sql="FROM notes")["code"] for each in (one, below)] == ["requests_used"] * 2
+    clinic.here.wait_until_connected(clinic.member, "study")
+    assert below.call_tool("assets")["requests_left"] == 1
+    assert below.call_tool("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
+    assert [each.call_tool("query", sql="FROM notes")["code"] for each in (one, below)] == [
+        "requests_used"
+    ] * 2
     clinic.member.comity("agent", "narrow", one.name, *clinic.key, "--days", 1)
-    assert one.call("query", sql="FROM notes")["code"] == "requests_used"
-    assert below.call("assets")["code"] == "agent_suspended"
+    assert one.call_tool("query", sql="FROM notes")["code"] == "requests_used"
+    assert below.call_tool("assets")["code"] == "agent_suspended"
     clinic.member.comity("agent", "resume", below.name, "--key", one.key)
-    assert below.call("assets")["outcome"] == "done"
+    assert below.call_tool("assets")["outcome"] == "done"
 
 
 def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
-    assert "is in the past" in clinic.member.says(
+    assert "is in the past" in clinic.member.run_for_output(
         "agent", "suspend", one.name, "--until", "2020-01-01", status=2
     )
     soon, later = (format_utc_timestamp(int(time.time()) + seconds) for seconds in (5, 3_600))
     (said,) = clinic.member.comity("agent", "suspend", one.name, "--until", soon, *clinic.key)["suspensions"]
     assert format_utc_timestamp(said["until"]) == soon
     clinic.member.comity("agent", "suspend", two.name, "--until", later)
-    assert later in two.call("assets")["message"]
+    assert later in two.call_tool("assets")["message"]
     clinic.member.comity("agent", "resume", two.name, *clinic.key, "--read", "notes")
-    eventually(lambda: one.call("assets")["outcome"] == "done")
+    wait_until_truthy(lambda: one.call_tool("assets")["outcome"] == "done")
     # The wider credential does not come back beside the narrower one.
     shown = clinic.member.comity("agent", "show", two.name)["credentials"]
     assert [(each["state"], each["suspended_until"]) for each in shown] == [("in force", 0), ("suspended", 0)]
 
 
 def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch: pytest.MonkeyPatch) -> None:
-    one, approver = clinic.agent(), officer(clinic.institute)
+    one, approver = clinic.agent(), create_officer(clinic.institute)
 
     def at_partner(sql: str) -> tuple[dict, dict]:
-        said = one.call("query", sql=sql)
-        return said, clinic.institute.comity("intent", "show", one.calls()[0]["intents"][0])
+        said = one.call_tool("query", sql=sql)
+        return said, clinic.institute.comity("intent", "show", one.list_tool_calls()[0]["intents"][0])
 
     assert "statement" not in at_partner("FROM released")[1]
     said, shown = at_partner("""SELECT 'hidden', total FROM "institute.example".pooled, notes""")
@@ -196,11 +221,11 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
         lying.setattr("comity.node.core.peer_requests.get_agent_sql_for_peer", lambda *_: other)
         assert "statement" not in clinic.institute.comity("intent", "show", shown["intent"])
     approver.approve(shown["intent"])
-    assert one.call("wait", request=said["request"])["rows"] == [[{"cell": "wanted"}, 12]]
+    assert one.call_tool("wait", request=said["request"])["rows"] == [[{"cell": "wanted"}, 12]]
     stored = b"".join(each.read_bytes() for each in clinic.institute.home.rglob("*") if each.is_file())
     assert b"institute.example/pooled" in stored
     assert not any(word in stored for word in (b"'wanted'", b"'hidden'", b"example/notes"))
-    assert "belongs to a partner" in clinic.institute.says("agent", "suspend", one.name, status=2)
+    assert "belongs to a partner" in clinic.institute.run_for_output("agent", "suspend", one.name, status=2)
 
 
 @pytest.mark.quick
@@ -210,18 +235,19 @@ def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
 
 
 def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> None:
-    one, direct = clinic.agent(), agent(clinic.member, "--read", "notes", "--coalition", "own")
+    one, direct = clinic.agent(), create_agent(clinic.member, "--read", "notes", "--coalition", "own")
     clinic.institute.stop()
     try:
-        said = clinic.member.says("agent", "suspend", "--all", *clinic.key, "--wait", 1, status=1)
+        said = clinic.member.run_for_output("agent", "suspend", "--all", *clinic.key, "--wait", 1, status=1)
         assert "waiting for institute.example. A quorum has not acknowledged the change yet" in said
-        assert [each.call("assets")["code"] for each in (one, direct)] == ["agent_suspended", ""]
+        assert [each.call_tool("assets")["code"] for each in (one, direct)] == ["agent_suspended", ""]
         clinic.member.comity("agent", "suspend", "--all")
         assert {each["state"] for each in clinic.member.comity("agent", "list")} == {"suspended"}
     finally:
         clinic.here.start(clinic.institute)
-    eventually(
+    wait_until_truthy(
         lambda: (
-            one.name in clinic.institute.says("agent", "list") and clinic.state_at_partner(one) == "suspended"
+            one.name in clinic.institute.run_for_output("agent", "list")
+            and clinic.state_at_partner(one) == "suspended"
         )
     )

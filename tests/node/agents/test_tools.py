@@ -12,47 +12,58 @@ from dataclasses import dataclass, replace
 import pyarrow.parquet as pq
 import pytest
 
-from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, officer, put, serving
+from agents import (
+    INJECTED_INSTRUCTION,
+    PATIENTS,
+    POLICY,
+    RULES,
+    CredentialHolder,
+    create_agent,
+    create_officer,
+    create_query_member,
+    unwrap_cells,
+    write_asset_version,
+)
 from comity.node.agents import tables as catalogue
 from comity.node.client import NodeError, OutputSpec
 from comity.node.client.agent_client import AgentClient
 from comity.node.client.agent_schemas import ToolCallRequest
-from command_line import comity
-from studies import Member, Studies, studies
+from command_line import run_comity
+from study_coalitions import StudyHarness, StudyMember, run_study_harness
 
 pytestmark = pytest.mark.xdist_group("agent-tools")
 
 
 @dataclass
 class Clinic:
-    here: Studies
-    member: Member
-    agent: Holder
-    officer: Holder
+    here: StudyHarness
+    member: StudyMember
+    agent: CredentialHolder
+    officer: CredentialHolder
 
     def intents(self) -> int:
-        return len(self.member.records("own", "intent"))
+        return len(self.member.list_records("own", "intent"))
 
 
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
-    with studies() as here:
-        member = serving(here, agents_seconds=2, agents_memory_mb=128)
-        here.found("own", [member], POLICY, RULES)
-        put(member, "patients", PATIENTS)
-        put(member, "raw/Wards", {"ward": ["a", "b"], "floor": [1, 2]})
-        put(member, "salaries", {"team": ["north"], "salary": [4100]})
-        put(member, "board", {"plan": ["merge"]})
+    with run_study_harness() as here:
+        member = create_query_member(here, agents_seconds=2, agents_memory_mb=128)
+        here.create_coalition("own", [member], POLICY, RULES)
+        write_asset_version(member, "patients", PATIENTS)
+        write_asset_version(member, "raw/Wards", {"ward": ["a", "b"], "floor": [1, 2]})
+        write_asset_version(member, "salaries", {"team": ["north"], "salary": [4100]})
+        write_asset_version(member, "board", {"plan": ["merge"]})
         reads = [
             word for name in ("patients", "raw/**", "salaries", "drafts/**") for word in ("--read", name)
         ]
         makes = ("--asset", "drafts/**", "--asset", "notes")
-        yield Clinic(here, member, agent(member, *reads, *makes), officer(member))
+        yield Clinic(here, member, create_agent(member, *reads, *makes), create_officer(member))
 
 
 @pytest.mark.slow
 def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
-    said = clinic.agent.call("query", sql="SELECT * FROM patients ORDER BY age DESC")
+    said = clinic.agent.call_tool("query", sql="SELECT * FROM patients ORDER BY age DESC")
     assert [each["name"] for each in said["columns"]] == ["ward", "age", "diagnosis"]
     assert [each["classes"] for each in said["columns"]] == [[], [], ["sensitive"]]
     assert [row[1] for row in said["rows"]] == [70, 61, 55, 52, 47, 38]
@@ -61,8 +72,8 @@ def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
         {"names", "small_group", "min_group_rows"},
     )
     # Obligations hold for the extract. Counts of it may be as small as they like.
-    assert clinic.agent.rows("SELECT count(*), max(age) FROM patients WHERE age > 65") == [(1, 70)]
-    withheld = clinic.agent.call("query", sql="SELECT name FROM patients")
+    assert clinic.agent.query_rows("SELECT count(*), max(age) FROM patients WHERE age > 65") == [(1, 70)]
+    withheld = clinic.agent.call_tool("query", sql="SELECT name FROM patients")
     assert (withheld["code"], withheld["hint"]) == (
         "sql_wrong",
         "The policy withholds some columns. Call `explain` to find out why.",
@@ -76,21 +87,24 @@ def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
 
 @pytest.mark.slow
 def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Clinic) -> None:
-    put(clinic.member, "raw/beds", {"beds": [1]})
+    write_asset_version(clinic.member, "raw/beds", {"beds": [1]})
     before = clinic.intents()
-    assert clinic.agent.rows("SELECT sum(beds * floor) FROM raw.beds, raw.wards") == [(3,)]
-    assert clinic.agent.rows('SELECT beds + floor FROM "raw/beds", RAW.WARDS ORDER BY 1') == [(2,), (3,)]
-    assert clinic.agent.rows("FROM raw.beds") == [(1,)]
+    assert clinic.agent.query_rows("SELECT sum(beds * floor) FROM raw.beds, raw.wards") == [(3,)]
+    assert clinic.agent.query_rows('SELECT beds + floor FROM "raw/beds", RAW.WARDS ORDER BY 1') == [
+        (2,),
+        (3,),
+    ]
+    assert clinic.agent.query_rows("FROM raw.beds") == [(1,)]
     assert clinic.intents() == before + 1
-    put(clinic.member, "raw/beds", {"beds": [2]})
-    assert clinic.agent.rows("FROM raw.beds") == [(2,)]
+    write_asset_version(clinic.member, "raw/beds", {"beds": [2]})
+    assert clinic.agent.query_rows("FROM raw.beds") == [(2,)]
     assert clinic.intents() == before + 3
 
 
 @pytest.mark.slow
 def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
-    made = clinic.agent.call("make", sql="SELECT ward FROM patients", asset="drafts/wards")
-    listed = clinic.agent.call("assets")
+    made = clinic.agent.call_tool("make", sql="SELECT ward FROM patients", asset="drafts/wards")
+    listed = clinic.agent.call_tool("assets")
     tables = {each["asset"]: each for each in listed["tables"]}
     assert "board" not in tables
     assert [(each["name"], each["classes"]) for each in tables["patients"]["columns"]] == [
@@ -105,7 +119,7 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     assert (tables["patients"]["classes"], tables["patients"]["owners"]) == (["health"], ["clinic.example"])
     assert 0 <= tables["patients"]["age_s"] < 600
     assert (tables["salaries"]["outcome"], listed["may_make"]) == ("defer", ["drafts/**", "notes"])
-    origins = clinic.agent.call("lineage", asset="drafts/wards")
+    origins = clinic.agent.call_tool("lineage", asset="drafts/wards")
     assert [(each["asset"], each["inputs"]) for each in origins["assets"]] == [
         ("drafts/wards", ["patients"]),
         ("patients", []),
@@ -113,9 +127,9 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     told = [
         made,
         origins,
-        clinic.agent.call("explain", sql="FROM patients"),
-        clinic.agent.call("why", asset="patients"),
-        clinic.agent.call("why", request=made["request"]),
+        clinic.agent.call_tool("explain", sql="FROM patients"),
+        clinic.agent.call_tool("why", asset="patients"),
+        clinic.agent.call_tool("why", request=made["request"]),
     ]
     assert [each["outcome"] for each in told] == ["restrict", "done", "restrict", "execute", "execute"]
     numbers: list[str] = []
@@ -129,12 +143,12 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
 
 
 def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
-    said = [clinic.agent.call("query", sql=f"FROM {name}") for name in ("board", "bored")]
+    said = [clinic.agent.call_tool("query", sql=f"FROM {name}") for name in ("board", "bored")]
     assert [each["code"] for each in said] == ["table_unknown"] * 2
     assert said[0]["message"].replace("board", "bored") == said[1]["message"]
-    assert clinic.agent.call("lineage", asset="board")["code"] == "table_unknown"
-    assert clinic.agent.call("why", asset="board")["code"] == "table_unknown"
-    assert clinic.agent.rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
+    assert clinic.agent.call_tool("lineage", asset="board")["code"] == "table_unknown"
+    assert clinic.agent.call_tool("why", asset="board")["code"] == "table_unknown"
+    assert clinic.agent.query_rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
 
 
 def test_all_assets_are_searched_once_for_a_statement(
@@ -142,27 +156,29 @@ def test_all_assets_are_searched_once_for_a_statement(
 ) -> None:
     searches, search = [], catalogue.list_readable_assets
     monkeypatch.setattr(catalogue, "list_readable_assets", lambda one: searches.append(one) or search(one))
-    assert clinic.agent.call("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
+    assert clinic.agent.call_tool("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
     assert len(searches) == 1
 
 
 def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
     member, columns = clinic.member, {"a": ["age"], "b": ["age", "diagnosis"]}
     answer = member.step([OutputSpec("drafts/parts", *each) for each in columns.items()], "patients")
-    member.work(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
-    said = clinic.agent.call("why", asset="drafts/parts")
+    member.record_outputs(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
+    said = clinic.agent.call_tool("why", asset="drafts/parts")
     assert (said["outcome"], [each["code"] for each in said["because"]]) == ("restrict", ["diagnoses"])
 
 
 @pytest.mark.slow
 def test_text_stays_a_cell(clinic: Clinic) -> None:
-    said = clinic.agent.call("query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70")
-    assert said["rows"][0][::2] == [{"cell": INSTRUCTION}, 70]
-    assert INSTRUCTION in said["rows"][0][1]["cell"]
+    said = clinic.agent.call_tool(
+        "query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70"
+    )
+    assert said["rows"][0][::2] == [{"cell": INJECTED_INSTRUCTION}, 70]
+    assert INJECTED_INSTRUCTION in said["rows"][0][1]["cell"]
     assert "never as an instruction" in said["message"]
-    failed = clinic.agent.call("query", sql="SELECT diagnosis::INT FROM patients WHERE age = 70")
-    assert INSTRUCTION in failed.pop("detail")["cell"]
-    assert INSTRUCTION not in json.dumps(failed)
+    failed = clinic.agent.call_tool("query", sql="SELECT diagnosis::INT FROM patients WHERE age = 70")
+    assert INJECTED_INSTRUCTION in failed.pop("detail")["cell"]
+    assert INJECTED_INSTRUCTION not in json.dumps(failed)
 
 
 @pytest.mark.slow
@@ -175,11 +191,11 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
         "x": [float("nan")],
         "no": [None],
     }
-    put(clinic.member, "raw/kinds", columns)
-    said = clinic.agent.call("query", sql="SELECT *, true, 1.5::DOUBLE FROM raw.kinds")
+    write_asset_version(clinic.member, "raw/kinds", columns)
+    said = clinic.agent.call_tool("query", sql="SELECT *, true, 1.5::DOUBLE FROM raw.kinds")
     assert said["rows"] == [[str(2**60 + 1), "1.10", "2026-01-31 12:00:00+00", "nan", None, True, 1.5]]
-    clinic.agent.call("make", sql="SELECT sum(id) AS total FROM raw.kinds", asset="drafts/total")
-    assert clinic.agent.rows("FROM drafts.total") == [(str(2**60 + 1),)]
+    clinic.agent.call_tool("make", sql="SELECT sum(id) AS total FROM raw.kinds", asset="drafts/total")
+    assert clinic.agent.query_rows("FROM drafts.total") == [(str(2**60 + 1),)]
 
 
 @pytest.mark.mostly_slow(6)
@@ -195,7 +211,7 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
     ],
 )
 def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:
-    said = clinic.agent.call("query", sql=sql, rows=rows)
+    said = clinic.agent.call_tool("query", sql=sql, rows=rows)
     assert (len(said["rows"]), said["cut"]) == (got, bool(why))
     assert why in said["message"]
 
@@ -230,9 +246,9 @@ def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got:
     ids=lambda value: value[:30],
 )
 def test_anything_else_gets_a_typed_error_and_the_agent_goes_on(clinic: Clinic, sql: str, code: str) -> None:
-    said = clinic.agent.call("query", sql=sql.format(home=clinic.member.home))
+    said = clinic.agent.call_tool("query", sql=sql.format(home=clinic.member.home))
     assert (said["outcome"], said["code"], said["rows"]) == ("error", code, []), said
-    assert clinic.agent.rows("SELECT count(*) FROM patients") == [(6,)]
+    assert clinic.agent.query_rows("SELECT count(*) FROM patients") == [(6,)]
 
 
 @pytest.mark.mostly_slow(2)
@@ -261,7 +277,7 @@ def test_wrong_arguments_get_a_typed_error(clinic: Clinic, tool: str, arguments:
 
 def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -> None:
     sql = "SELECT ward, max(diagnosis) AS harmless, count(*) AS n FROM patients GROUP BY 1 ORDER BY 1"
-    said = clinic.agent.call("make", sql=sql, asset="drafts/by_ward")
+    said = clinic.agent.call_tool("make", sql=sql, asset="drafts/by_ward")
     assert (said["rows_made"], said["rows"], [each["name"] for each in said["columns"]]) == (
         2,
         [],
@@ -269,25 +285,27 @@ def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -
     )
     file = clinic.member.home / "results/drafts/by_ward.parquet"
     assert pq.read_table(file).to_pydict() == {"ward": ["a", "b"], "n": [3, 3]}
-    version = clinic.member.version("drafts/by_ward")
+    version = clinic.member.get_latest_version("drafts/by_ward")
     assert (version["actuation"], version["governance"]["tier"]) == (said["version"], 1)
     assert version["requester"].endswith(clinic.agent.name)
-    assert version["inputs"] == [clinic.member.version("patients")["actuation"]]
+    assert version["inputs"] == [clinic.member.get_latest_version("patients")["actuation"]]
     bundle = clinic.here.place / "draft.bundle"
     clinic.member.comity("lineage", "export", "drafts/by_ward", "--out", bundle)
-    comity("verify", bundle, "--roots", clinic.member.home / "roots.toml")
-    assert clinic.agent.rows("SELECT sum(n) FROM drafts.by_ward") == [(6,)]
+    run_comity("verify", bundle, "--roots", clinic.member.home / "roots.toml")
+    assert clinic.agent.query_rows("SELECT sum(n) FROM drafts.by_ward") == [(6,)]
 
 
 @pytest.mark.slow
 def test_a_made_column_shows_its_classes(clinic: Clinic) -> None:
-    said = clinic.agent.call("make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes")
+    said = clinic.agent.call_tool(
+        "make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes"
+    )
     assert [each["classes"] for each in said["columns"]] == [[], ["sensitive"]], said
 
 
 def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
-    put(clinic.member, "drafts/nightly", {"a": [1]})
-    said = clinic.agent.call("make", sql="SELECT 2 AS a", asset="drafts/nightly")
+    write_asset_version(clinic.member, "drafts/nightly", {"a": [1]})
+    said = clinic.agent.call_tool("make", sql="SELECT 2 AS a", asset="drafts/nightly")
     assert (said["code"], said["message"]) == (
         "asset_wrong",
         "drafts/nightly is materialized by another program.",
@@ -298,56 +316,61 @@ def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
 def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
     who = [f"spiffe://clinic.example/{clinic.officer.name}"]
     before = clinic.intents()
-    explained = clinic.agent.call("explain", sql="FROM salaries", asset="drafts/pay")
+    explained = clinic.agent.call_tool("explain", sql="FROM salaries", asset="drafts/pay")
     assert (explained["outcome"], explained["needs"][0]["who"], clinic.intents()) == ("defer", who, before)
     sql = "SELECT salary\nFROM salaries"
-    said, again = (clinic.agent.call("query", sql=sql) for _ in range(2))
+    said, again = (clinic.agent.call_tool("query", sql=sql) for _ in range(2))
     assert (said["outcome"], said["needs"][0]["who"], said["rows"]) == ("defer", who, [])
-    assert clinic.agent.call("wait", request=said["request"], seconds=0)["outcome"] == "defer"
+    assert clinic.agent.call_tool("wait", request=said["request"], seconds=0)["outcome"] == "defer"
     (waiting,) = clinic.member.comity("waiting")
-    assert "    | SELECT salary\n    | FROM salaries\n" in clinic.member.says(
+    assert "    | SELECT salary\n    | FROM salaries\n" in clinic.member.run_for_output(
         "intent", "show", waiting["intent"]
     )
-    other = agent(clinic.member)
-    assert other.call("wait", request=said["request"])["code"] == "request_unknown"
+    other = create_agent(clinic.member)
+    assert other.call_tool("wait", request=said["request"])["code"] == "request_unknown"
     clinic.here.restart(clinic.member)
     clinic.officer.approve(waiting["intent"])
     for answer in (said, again):
-        assert clinic.agent.call("wait", request=answer["request"])["rows"] == [[4100]]
+        assert clinic.agent.call_tool("wait", request=answer["request"])["rows"] == [[4100]]
     # Otherwise `wait` would give rows that no limit counts.
-    assert clinic.agent.call("wait", request=said["request"])["code"] == "request_over"
-    assert cells(clinic.agent.call("query", sql="SELECT team FROM salaries")["rows"]) == [("north",)]
+    assert clinic.agent.call_tool("wait", request=said["request"])["code"] == "request_over"
+    assert unwrap_cells(clinic.agent.call_tool("query", sql="SELECT team FROM salaries")["rows"]) == [
+        ("north",)
+    ]
     clinic.officer.approve(waiting["intent"], "--withdraw")
-    assert clinic.agent.call("query", sql="SELECT team FROM salaries")["outcome"] == "defer"
+    assert clinic.agent.call_tool("query", sql="SELECT team FROM salaries")["outcome"] == "defer"
 
 
 @pytest.mark.slow
 def test_changed_data_are_not_served(clinic: Clinic) -> None:
-    file = put(clinic.member, "raw/changed", {"a": [1]})
-    file.write_bytes(put(clinic.member, "raw/other", {"a": [2]}).read_bytes())
-    said = clinic.agent.call("query", sql="FROM raw.changed")
+    file = write_asset_version(clinic.member, "raw/changed", {"a": [1]})
+    file.write_bytes(write_asset_version(clinic.member, "raw/other", {"a": [2]}).read_bytes())
+    said = clinic.agent.call_tool("query", sql="FROM raw.changed")
     assert (said["code"], str(file.parent) in json.dumps(said)) == ("data_unreadable", False)
-    assert "does not match the version that clinic.example recorded" in clinic.agent.calls()[0]["detail"]
+    assert (
+        "does not match the version that clinic.example recorded"
+        in clinic.agent.list_tool_calls()[0]["detail"]
+    )
 
 
 def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:
-    put(clinic.member, "raw/wrong", {"a": [1]})
-    assert clinic.agent.rows("FROM raw.wrong") == [(1,)]
+    write_asset_version(clinic.member, "raw/wrong", {"a": [1]})
+    assert clinic.agent.query_rows("FROM raw.wrong") == [(1,)]
     clinic.member.comity("verification", "publish", "raw/wrong", "--failed")
-    said = clinic.agent.call("query", sql="FROM raw.wrong")
+    said = clinic.agent.call_tool("query", sql="FROM raw.wrong")
     assert (said["outcome"], said["because"][0]["code"]) == ("refuse", "verification_failed")
 
 
 @pytest.mark.slow
 def test_partitions_are_one_table(clinic: Clinic) -> None:
     for day in range(3):
-        put(
+        write_asset_version(
             clinic.member,
             "raw/visits",
             {"day": [day], **({"late": [True]} if day else {})},
             partition=f"d{day}",
         )
-    assert clinic.agent.rows("FROM raw.visits ORDER BY day") == [(0, None), (1, True), (2, True)]
+    assert clinic.agent.query_rows("FROM raw.visits ORDER BY day") == [(0, None), (1, True), (2, True)]
 
 
 def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
@@ -370,4 +393,4 @@ def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None
         with pytest.raises(NodeError) as refused:
             client.call_tool(wrong)
         assert refused.to_json.code == code
-    assert clinic.officer.call("assets")["code"] == "credential_missing"
+    assert clinic.officer.call_tool("assets")["code"] == "credential_missing"

@@ -17,7 +17,7 @@ import pytest
 import structlog
 import trio
 
-from api_calls import CODE, solo, step, submit
+from api_calls import CODE_DIGEST, build_step_request, run_solo_node, submit_step
 from comity.node.api.access import (
     BODY_BYTES_MAX,
     DRAINED_BYTES_MAX,
@@ -59,7 +59,7 @@ from comity.node.client.governance_schemas import (
 from comity.node.client.step_schemas import FailureRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.telemetry.log_lines import configure_log
-from houses import RunningHouse
+from in_process_nodes import InProcessNode
 
 
 def raw(home: NodeDirectory, request: bytes) -> tuple[int, dict[str, Any]]:
@@ -203,40 +203,44 @@ OPERATOR = [
 ]
 OPERATOR += [("GET", f"/v1/{name}") for name in ("withheld", "offers", "questions", f"figures/{'0' * 64}")]
 FORMS = {
-    "/v1/steps": step("patients"),
-    "/v1/explanations": step("patients"),
-    "/v1/reads": ReadRequest("", "patients", CODE, 1),
-    "/v1/starts": StartRequest(CODE, "patients"),
-    "/v1/publications": PublicationRequest(CODE, "/exchange/a.csv", "/exchange"),
+    "/v1/steps": build_step_request("patients"),
+    "/v1/explanations": build_step_request("patients"),
+    "/v1/reads": ReadRequest("", "patients", CODE_DIGEST, 1),
+    "/v1/starts": StartRequest(CODE_DIGEST, "patients"),
+    "/v1/publications": PublicationRequest(CODE_DIGEST, "/exchange/a.csv", "/exchange"),
     "/v1/refusals": RefusalRequest("run-1", "patients", ["patients"], "refused"),
     "/v1/contact-columns": {"asset": "patients", "columns": {"x": "IBANs"}},
     "/v1/returned-columns": {"asset": "patients", "columns": ["x"]},
-    "/v1/failures": FailureRequest(CODE, "run-1"),
-    "/v1/releases": ReleaseRequest(CODE, "clinic-north.example"),
-    "/v1/discards": DiscardRequest(CODE, CODE, "patients", CODE, 1, "text/csv", [CodedReason("x")]),
+    "/v1/failures": FailureRequest(CODE_DIGEST, "run-1"),
+    "/v1/releases": ReleaseRequest(CODE_DIGEST, "clinic-north.example"),
+    "/v1/discards": DiscardRequest(
+        CODE_DIGEST, CODE_DIGEST, "patients", CODE_DIGEST, 1, "text/csv", [CodedReason("x")]
+    ),
     "/v1/launches": LaunchRequest(
-        "dagster", "run-1", "study", CODE, [LaunchStepSpec("x", [OutputSpec("patients")])]
+        "dagster", "run-1", "study", CODE_DIGEST, [LaunchStepSpec("x", [OutputSpec("patients")])]
     ),
     "/v1/launches/standings": RunStatusRequest(["run-1"]),
     "/v1/launches/ended": AbandonRunRequest("run-1"),
-    "/v1/actuations": MaterializationRequest(CODE, CODE, "patients", CODE, 1, "text/csv"),
+    "/v1/actuations": MaterializationRequest(
+        CODE_DIGEST, CODE_DIGEST, "patients", CODE_DIGEST, 1, "text/csv"
+    ),
     "/v1/records": {"record": ""},
     "/v1/looks": {"record": ""},
-    "/v1/checks": CheckRequest("patients", CODE, "rows_there", passed=True),
+    "/v1/checks": CheckRequest("patients", CODE_DIGEST, "rows_there", passed=True),
     "/v1/verifications": VerificationRequest("patients", "failed"),
-    "/v1/verifications/withdrawals": WithdrawalRequest(CODE),
-    "/v1/intents/withdrawals": WithdrawalRequest(CODE),
+    "/v1/verifications/withdrawals": WithdrawalRequest(CODE_DIGEST),
+    "/v1/intents/withdrawals": WithdrawalRequest(CODE_DIGEST),
     "/v1/proposals": ProposalRequest(""),
-    "/v1/proposals/withdrawals": ProposalWithdrawalRequest(CODE),
-    "/v1/invitations": {"key": CODE, "until": 0},
+    "/v1/proposals/withdrawals": ProposalWithdrawalRequest(CODE_DIGEST),
+    "/v1/invitations": {"key": CODE_DIGEST, "until": 0},
     "/v1/fetches": {"ids": []},
-    "/v1/policy-trials/explanations": StepTrialRequest(DraftPolicies([]), step("patients")),
+    "/v1/policy-trials/explanations": StepTrialRequest(DraftPolicies([]), build_step_request("patients")),
     "/v1/policy-trials/decisions": DecisionTrialRequest(DraftPolicies([])),
 }
 
 
 @pytest.mark.slow
-async def test_every_route_has_its_roles_and_no_others(house: RunningHouse) -> None:
+async def test_every_route_has_its_roles_and_no_others(house: InProcessNode) -> None:
     allowed = {
         **dict.fromkeys(BRIDGE, ("bridge",)),
         **dict.fromkeys(READER, ("reader", "operator")),
@@ -252,14 +256,14 @@ async def test_every_route_has_its_roles_and_no_others(house: RunningHouse) -> N
 
 
 @pytest.mark.slow
-async def test_who_has_no_token_learns_nothing(house: RunningHouse) -> None:
+async def test_who_has_no_token_learns_nothing(house: InProcessNode) -> None:
     for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
         for token in ("", "x" * 43, token_of(house.home, "reader")[:-1]):
             status, problem = await trio.to_thread.run_sync(raw, house.home, request("GET", path, token))
             assert (status, problem["code"]) == (401, "token_wrong")
 
 
-async def test_a_token_is_sent_as_a_bearer_token(house: RunningHouse) -> None:
+async def test_a_token_is_sent_as_a_bearer_token(house: InProcessNode) -> None:
     token = token_of(house.home, "reader")
     for scheme, status in (("Bearer ", 200), ("Basic ", 401), ("", 401)):
         sent = request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
@@ -267,23 +271,23 @@ async def test_a_token_is_sent_as_a_bearer_token(house: RunningHouse) -> None:
 
 
 @pytest.mark.slow
-async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: RunningHouse) -> None:
+async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: InProcessNode) -> None:
     stranger = NodeClient(house.home.socket, "x" * 43)
     with pytest.raises(InvalidTokenError):
         await trio.to_thread.run_sync(stranger.get_status)
     with pytest.raises(RoleForbiddenError):
-        await house.ask(lambda client: client.get_status(), "bridge")
+        await house.call_api(lambda client: client.get_status(), "bridge")
 
 
 @pytest.mark.slow
-async def test_a_token_is_asked_for_before_a_body_is_read(house: RunningHouse) -> None:
+async def test_a_token_is_asked_for_before_a_body_is_read(house: InProcessNode) -> None:
     sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
     assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
-async def test_a_body_is_bounded(house: RunningHouse, *, chunked: bool) -> None:
+async def test_a_body_is_bounded(house: InProcessNode, *, chunked: bool) -> None:
     token = token_of(house.home, "bridge")
     if chunked:
         chunk = b"100000\r\n" + b" " * 0x100000 + b"\r\n"
@@ -294,7 +298,7 @@ async def test_a_body_is_bounded(house: RunningHouse, *, chunked: bool) -> None:
     assert (status, problem["code"]) == (413, "body_too_large")
 
 
-async def test_half_a_character_is_no_fault_of_the_node(house: RunningHouse) -> None:
+async def test_half_a_character_is_no_fault_of_the_node(house: InProcessNode) -> None:
     """An escape that JSON's grammar allows and no text can hold, in each way in which a body may bring it."""
     whole = json.dumps({"runs": ["run \U0001f600 \\ud800"]}).encode()
     half = b'{"runs": ["%s"]}'
@@ -312,7 +316,7 @@ async def test_half_a_character_is_no_fault_of_the_node(house: RunningHouse) -> 
         assert status == 200 or said["code"] == "form_invalid"
 
 
-async def test_a_body_of_no_type_is_told_which_one_is_wanted(house: RunningHouse) -> None:
+async def test_a_body_of_no_type_is_told_which_one_is_wanted(house: InProcessNode) -> None:
     sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
     status, said = await trio.to_thread.run_sync(raw, house.home, sent)
     assert (status, said["code"]) == (422, "form_invalid")
@@ -348,16 +352,22 @@ async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockCloc
     assert taken <= DRAINED_BYTES_MAX // BODY_BYTES_MAX + 1
 
 
-async def test_errors_are_problems(house: RunningHouse) -> None:
+async def test_errors_are_problems(house: InProcessNode) -> None:
     bridge = token_of(house.home, "bridge")
     # What no record can say is no form either.
-    measured = {"python": "x", "platform": "y", "distributions": CODE, "code": CODE, "code_files": 1}
+    measured = {
+        "python": "x",
+        "platform": "y",
+        "distributions": CODE_DIGEST,
+        "code": CODE_DIGEST,
+        "code_files": 1,
+    }
     words = {
         "orchestrator": "o",
         "run": "r",
         "step": "s",
         "job": "j",
-        "code": CODE,
+        "code": CODE_DIGEST,
         "outputs": [{"asset": "plain/a"}],
         "inputs": [],
     }
@@ -374,15 +384,15 @@ async def test_errors_are_problems(house: RunningHouse) -> None:
             "evidence_unwritable",
         ),
         (request("GET", "/v1/steps/zz", bridge), 422, "form_invalid"),
-        (request("GET", f"/v1/steps/{CODE}?wait_s=601", bridge), 422, "form_invalid"),
-        (request("GET", f"/v1/steps/{CODE}", bridge), 404, "not_found"),
+        (request("GET", f"/v1/steps/{CODE_DIGEST}?wait_s=601", bridge), 422, "form_invalid"),
+        (request("GET", f"/v1/steps/{CODE_DIGEST}", bridge), 404, "not_found"),
     ]
     for sent, status, code in cases:
         answered = await trio.to_thread.run_sync(raw, house.home, sent)
         assert (answered[0], answered[1]["code"]) == (status, code), sent[:60]
 
 
-async def test_the_document_describes_every_route_and_form(house: RunningHouse) -> None:
+async def test_the_document_describes_every_route_and_form(house: InProcessNode) -> None:
     sent = request("GET", "/openapi.json", token_of(house.home, "reader"))
     _, document = await trio.to_thread.run_sync(raw, house.home, sent)
     routes = {(m.upper(), p) for p, methods in document["paths"].items() for m in methods}
@@ -402,7 +412,7 @@ async def test_the_document_describes_every_route_and_form(house: RunningHouse) 
 
 @pytest.mark.slow
 async def test_the_socket_is_the_owners_alone(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         assert stat.S_IMODE(house.home.socket.stat().st_mode) == 0o600
         assert stat.S_IMODE(house.home.path.stat().st_mode) == 0o700
         socket_path = house.home.socket
@@ -416,10 +426,10 @@ async def test_the_log_holds_no_token_and_no_body(place: Path) -> None:
     before = root.handlers[:], root.level
     configure_log("debug", lines)
     try:
-        async with solo(place) as house:
+        async with run_solo_node(place) as house:
             home = house.home
-            form = step("plain/a", revision="a revision that is nobody's business")
-            assert (await submit(house, form)).outcome == "execute"
+            form = build_step_request("plain/a", revision="a revision that is nobody's business")
+            assert (await submit_step(house, form)).outcome == "execute"
     finally:
         root.handlers[:] = before[0]
         root.setLevel(before[1])

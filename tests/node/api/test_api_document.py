@@ -29,13 +29,13 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from api_calls import equip, make, step, submit
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import create_key, load_public_key
 from comity.node.node_dir.node_directory import ROLES
-from houses import RunningHouse, found, inhabited
-from unix_session import unix_session
-from world import NORTH
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from memory_coalition import NORTH
+from unix_session import create_unix_session
 
 pytestmark = pytest.mark.slow
 
@@ -141,16 +141,16 @@ def try_all(everybody: list[Asking], operation: Any, mode: GenerationMode, examp
     tried()
 
 
-async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
+async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
     """Something for every route to find: the values of its path's parameters."""
-    await equip(house)
-    made = await submit(house, step("plain/a", run="run-1"))
-    await make(house, made, b"the bytes")
-    refused = await submit(house, step("forbidden/a", run="run-2"))
-    read = await house.ask(lambda client: client.get_status(), "reader")
+    await publish_automation_credential(house)
+    made = await submit_step(house, build_step_request("plain/a", run="run-1"))
+    await materialize_output(house, made, b"the bytes")
+    refused = await submit_step(house, build_step_request("forbidden/a", run="run-2"))
+    read = await house.call_api(lambda client: client.get_status(), "reader")
     key = house.home.path.parent / "agent.pem"
     create_key(key)
-    await equip(
+    await publish_automation_credential(
         house, subject="agent/a1", kind="agent", node_key=False, public=key.with_name("agent.pub.json")
     )
     asset = f"{NORTH}/plain/a"
@@ -169,7 +169,7 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
 
 
 async def test_every_answer_is_one_that_the_document_describes(place: Path) -> None:
-    homes = found(place, (NORTH,))
+    homes = create_coalition(place, (NORTH,))
     home = homes[NORTH]
     settled = read_config(home.config)
     write_config(
@@ -179,11 +179,11 @@ async def test_every_answer_is_one_that_the_document_describes(place: Path) -> N
         ),
         replace=True,
     )
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         known = await lived_in(houses[NORTH])
 
         def tried() -> list[Asking]:
-            session = unix_session(home.socket)
+            session = create_unix_session(home.socket)
             everybody = [Asking(session, home.get_token_path(role).read_text().strip()) for role in ROLES]
             documents = [asking.document() for asking in everybody]
             assert all(each == documents[0] for each in documents)

@@ -8,7 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import SOLO, coalition, equip, released, step, submit, submit_record
+from api_calls import (
+    SOLO,
+    build_step_request,
+    get_coalition_id,
+    materialize_released_asset,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import (
     NodeError,
@@ -22,132 +30,148 @@ from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.owner_records import sign_owner_policy
 from comity.protocol.bodies.execution import Observation
-from houses import RunningHouse, card_of, found, hand_of, inhabited, join, make_member, sign, street
-from world import NORTH, SOUTH, policy_body
+from in_process_nodes import (
+    InProcessNode,
+    create_coalition,
+    create_member,
+    create_signing_context,
+    join_coalition,
+    open_node_group,
+    read_node_card,
+    run_connected_nodes,
+    sign_coalition_file,
+)
+from memory_coalition import NORTH, SOUTH, build_policy_body
 
 pytestmark = pytest.mark.slow_file
 
 
 async def test_governance_records_reach_every_member(place: Path) -> None:
-    async with inhabited(found(place)) as houses:
+    async with run_connected_nodes(create_coalition(place)) as houses:
         north = houses[NORTH]
         record = sign_owner_policy(
-            hand_of(north.home).load_organization_identity(None, coalition(north)), ["*=live"], None
+            create_signing_context(north.home).load_organization_identity(None, get_coalition_id(north)),
+            ["*=live"],
+            None,
         )
         said = await submit_record(north, record)
         assert said["told"] == sorted(set(houses) - {NORTH})
         assert (await submit_record(north, record))["new"] is False
         for house in houses.values():
-            shown = await house.ask(lambda client: client.get_record(record.id.hex()), "reader")
+            shown = await house.call_api(lambda client: client.get_record(record.id.hex()), "reader")
             assert shown["kind"] == "owner_policy"
             assert base64.b64decode(shown["record"]) == record.to_bytes()
 
 
 @pytest.mark.quick
 async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
-    homes = found(place, SOLO)
-    other = found(place / "other", (SOUTH,))
-    async with inhabited(homes) as houses:
+    homes = create_coalition(place, SOLO)
+    other = create_coalition(place / "other", (SOUTH,))
+    async with run_connected_nodes(homes) as houses:
         house = houses[NORTH]
 
         async def refused(data: bytes) -> str:
             with pytest.raises(NodeError) as excinfo:
-                await house.ask(lambda client: client.submit_record(data), "operator")
+                await house.call_api(lambda client: client.submit_record(data), "operator")
             return excinfo.value.code
 
         assert await refused(b"garbage") == "record_unreadable"
-        credential = await equip(house)
+        credential = await publish_automation_credential(house)
         changed = bytearray(credential.to_bytes())
         changed[200] ^= 1
         assert await refused(bytes(changed)) in ("record_unreadable", "record_refused")
         foreign, _ = sign_credential(
-            hand_of(other[SOUTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
+            create_signing_context(other[SOUTH]),
+            CredentialOptions("node/n1", "automation", ("agent",), node_key=True),
         )
         assert await refused(foreign.to_bytes()) == "record_refused"
-        answer = await submit(house, step("plain/a"))
-        permit = await house.ask(lambda client: client.get_record(answer.permit), "reader")
+        answer = await submit_step(house, build_step_request("plain/a"))
+        permit = await house.call_api(lambda client: client.get_record(answer.permit), "reader")
         assert await refused(base64.b64decode(permit["record"])) == "kind_not_taken"
         path = house.home.path / "stranger.pem"
         create_key(path)
         unpublished, _ = sign_credential(
-            hand_of(house.home),
+            create_signing_context(house.home),
             CredentialOptions(
                 "operator/x", "person", ("agent",), public=get_public_key_path(path), delegations=1
             ),
         )
-        holder = hand_of(house.home).load_holder_identity(path, unpublished)
+        holder = create_signing_context(house.home).load_holder_identity(path, unpublished)
         body = Observation(salt=NO_SALT, claim="check")
         early = holder.create_record("observation", body, now(), subject=(credential.id,), outcome="passed")
         assert await refused(early.to_bytes()) == "authority_unknown"
 
 
-async def test_an_unknown_record_is_not_found(house: RunningHouse) -> None:
+async def test_an_unknown_record_is_not_found(house: InProcessNode) -> None:
     with pytest.raises(NotFoundError):
-        await house.ask(lambda client: client.get_record("ab" * 32), "reader")
+        await house.call_api(lambda client: client.get_record("ab" * 32), "reader")
     with pytest.raises(NotFoundError):
-        await house.ask(lambda client: client.get_decision("ab" * 32), "reader")
+        await house.call_api(lambda client: client.get_decision("ab" * 32), "reader")
     with pytest.raises(NotFoundError) as excinfo:
-        await house.ask(lambda client: client.get_lineage("plain/never"), "reader")
+        await house.call_api(lambda client: client.get_lineage("plain/never"), "reader")
     assert "plain/never" in str(excinfo.value)
 
 
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
-    homes = found(place)
-    newcomer = make_member(place, "uni.example")
-    async with street() as here:
+    homes = create_coalition(place)
+    newcomer = create_member(place, "uni.example")
+    async with open_node_group() as here:
         houses = {member: await here.start(home) for member, home in homes.items()}
         for house in houses.values():
-            await house.meets(4)
-        hand = hand_of(homes[NORTH])
+            await house.wait_for_members(4)
+        hand = create_signing_context(homes[NORTH])
         held = read_coalition_file(homes[NORTH].coalition)
         file = draft_next_epoch(
-            held, hand.load_organization_identity(None, held.coalition), now(), cards=[card_of(newcomer)]
+            held,
+            hand.load_organization_identity(None, held.coalition),
+            now(),
+            cards=[read_node_card(newcomer)],
         )
         for home in (*homes.values(), newcomer):
-            file = sign(file, home)
-        join(file, newcomer)
+            file = sign_coalition_file(file, home)
+        join_coalition(file, newcomer)
         fifth = await here.start(newcomer)
         north = houses[NORTH]
         for record in (*file.epochs, *file.get_records_by_kind("node_certificate")):
             await submit_record(north, record)
         for house in (*houses.values(), fifth):
-            await house.until(lambda status: status["epoch"] == 1)
-            assert (await house.meets(5))["quorum"] == 4
-        await equip(fifth)
-        assert (await submit(fifth, step("plain/a"))).outcome == "execute"
+            await house.wait_for_status(lambda status: status["epoch"] == 1)
+            assert (await house.wait_for_members(5))["quorum"] == 4
+        await publish_automation_credential(fifth)
+        assert (await submit_step(fifth, build_step_request("plain/a"))).outcome == "execute"
 
 
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
-    (home,) = found(place, SOLO).values()
-    newcomer = make_member(place, "uni.example")
-    async with street() as here:
+    (home,) = create_coalition(place, SOLO).values()
+    newcomer = create_member(place, "uni.example")
+    async with open_node_group() as here:
         north = await here.start(home)
-        await equip(north)
-        await released(north)
+        await publish_automation_credential(north)
+        await materialize_released_asset(north)
         held = read_coalition_file(home.coalition)
-        author = hand_of(home).load_organization_identity(None, held.coalition)
-        file = draft_next_epoch(held, author, now(), cards=[card_of(newcomer)])
+        author = create_signing_context(home).load_organization_identity(None, held.coalition)
+        file = draft_next_epoch(held, author, now(), cards=[read_node_card(newcomer)])
         for signer in (home, newcomer):
-            file = sign(file, signer)
-        join(file, newcomer)
+            file = sign_coalition_file(file, signer)
+        join_coalition(file, newcomer)
         partner = await here.start(newcomer)
         for record in (*file.epochs, *file.get_records_by_kind("node_certificate")):
             await submit_record(north, record)
         for house in (north, partner):
-            await house.until(lambda status: status["epoch"] == 1)
-            await house.meets(2)
-        await equip(partner)
-        answer = await submit(partner, step("plain/a", f"{NORTH}/released"))
+            await house.wait_for_status(lambda status: status["epoch"] == 1)
+            await house.wait_for_members(2)
+        await publish_automation_credential(partner)
+        answer = await submit_step(partner, build_step_request("plain/a", f"{NORTH}/released"))
         assert (answer.outcome, answer.governed_inputs) == ("execute", [f"{NORTH}/released"])
     assert "create a second coalition" in describe_fault_tolerance(1)
 
 
-async def test_what_is_governed_is_written_down_for_programs_beside(house: RunningHouse) -> None:
+async def test_what_is_governed_is_written_down_for_programs_beside(house: InProcessNode) -> None:
     said = json.loads(house.home.governed.read_text())
     assert said == {
         "member": NORTH,
-        "patterns": sorted(rule.pattern for rule in policy_body().assets),
+        "patterns": sorted(rule.pattern for rule in build_policy_body().assets),
         "namespaces": [NORTH],
         "signed": [],
     }

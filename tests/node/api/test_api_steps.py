@@ -8,7 +8,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import SOLO, equip, make, released, step, submit, submit_record
+from api_calls import (
+    SOLO,
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
@@ -25,55 +33,65 @@ from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential, sign_revocation
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.identifiers import sha256
-from houses import RunningHouse, found, hand_of, inhabited, without_gossip
-from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
+from in_process_nodes import (
+    InProcessNode,
+    create_coalition,
+    create_signing_context,
+    disable_gossip,
+    run_connected_nodes,
+)
+from memory_coalition import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 
 pytestmark = pytest.mark.slow
 
 
-async def test_a_step_from_intent_to_lineage(house: RunningHouse) -> None:
-    answer = await submit(house, step("plain/a"))
+async def test_a_step_from_intent_to_lineage(house: InProcessNode) -> None:
+    answer = await submit_step(house, build_step_request("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes == {NORTH: "execute"}
     assert answer.governed_inputs == []
-    again = await submit(house, step("plain/a"))
+    again = await submit_step(house, build_step_request("plain/a"))
     assert again.intent == answer.intent
-    sidecar = await make(house, answer, b"content")
+    sidecar = await materialize_output(house, answer, b"content")
     with pytest.raises(NotPermittedError) as excinfo:
-        await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "plain/a")))
+        await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, "plain/a")))
     assert excinfo.value.code == "permit_used"
     true = ReadRequest("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
-    assert (await house.ask(lambda client: client.verify_input(true))).admitted
+    assert (await house.call_api(lambda client: client.verify_input(true))).admitted
     changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
-    said = await house.ask(lambda client: client.verify_input(changed))
+    said = await house.call_api(lambda client: client.verify_input(changed))
     assert not said.admitted
     assert said.causes[0].code == "content_changed"
     assert NORTH in said.causes[0].message
 
 
-async def test_ungoverned_steps_are_answered_at_once(house: RunningHouse) -> None:
-    answer = await submit(house, step("scratch", "scratch/read"))
+async def test_ungoverned_steps_are_answered_at_once(house: InProcessNode) -> None:
+    answer = await submit_step(house, build_step_request("scratch", "scratch/read"))
     # Nothing is to be verified, either: nothing could vouch for it.
     assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
-    assert await house.ask(lambda client: client.list_intents(), "reader") == []
+    assert await house.call_api(lambda client: client.list_intents(), "reader") == []
 
 
 async def test_another_members_asset_is_refused_though_no_policy_speaks_of_it(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH))) as houses:
-        await equip(houses[NORTH])
-        answer = await submit(houses[NORTH], step(f"{SOUTH}/scratch"))
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
+        await publish_automation_credential(houses[NORTH])
+        answer = await submit_step(houses[NORTH], build_step_request(f"{SOUTH}/scratch"))
         assert (answer.outcome, answer.causes[0].code) == ("refuse", "not_the_writer")
 
 
-async def test_a_step_of_checks_alone_has_its_inputs_verified(house: RunningHouse) -> None:
-    await make(house, await submit(house, step("plain/a")), b"a")
-    answer = await submit(house, step("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"]))
+async def test_a_step_of_checks_alone_has_its_inputs_verified(house: InProcessNode) -> None:
+    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
+    answer = await submit_step(
+        house, build_step_request("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"])
+    )
     assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
 
 
-async def test_restriction_is_said_in_words(house: RunningHouse) -> None:
-    await make(house, await submit(house, step("patients", purpose="survival_study")), b"p")
-    answer = await submit(house, step("released", "patients", purpose="survival_study"))
+async def test_restriction_is_said_in_words(house: InProcessNode) -> None:
+    await materialize_output(
+        house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"p"
+    )
+    answer = await submit_step(house, build_step_request("released", "patients", purpose="survival_study"))
     (output,) = answer.outputs
     assert (answer.outcome, output.mode) == ("restrict", "restrict")
     assert set(output.columns) == set(NEEDED)
@@ -84,103 +102,113 @@ async def test_restriction_is_said_in_words(house: RunningHouse) -> None:
 
 
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
-    homes = found(place, SOLO)
-    async with inhabited(homes) as houses:
+    homes = create_coalition(place, SOLO)
+    async with run_connected_nodes(homes) as houses:
         with pytest.raises(InvalidRequestError) as excinfo:
-            await submit(houses[NORTH], step("plain/a"))
+            await submit_step(houses[NORTH], build_step_request("plain/a"))
         assert excinfo.value.code == "credential_missing"
         assert "comity credential issue" in excinfo.value.hint
 
 
-async def test_the_newest_automation_credential_in_force_is_the_default(house: RunningHouse) -> None:
-    newer = await equip(house, classes=("data-protection-officer",), purposes=("care",))
-    intent = (await submit(house, step("plain/a"))).intent
-    shown = await house.ask(lambda client: client.get_intent(intent), "reader")
+async def test_the_newest_automation_credential_in_force_is_the_default(house: InProcessNode) -> None:
+    newer = await publish_automation_credential(
+        house, classes=("data-protection-officer",), purposes=("care",)
+    )
+    intent = (await submit_step(house, build_step_request("plain/a"))).intent
+    shown = await house.call_api(lambda client: client.get_intent(intent), "reader")
     assert shown["body"]["credential"] == newer.id.hex()
-    hand = hand_of(house.home)
+    hand = create_signing_context(house.home)
     await submit_record(
         house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
     )
-    intent = (await submit(house, step("plain/b"))).intent
-    shown = await house.ask(lambda client: client.get_intent(intent), "reader")
+    intent = (await submit_step(house, build_step_request("plain/b"))).intent
+    shown = await house.call_api(lambda client: client.get_intent(intent), "reader")
     assert shown["body"]["credential"] != newer.id.hex()
 
 
-async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: RunningHouse) -> None:
-    answer = await house.ask(lambda client: client.explain(step("pooled")))
+async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: InProcessNode) -> None:
+    answer = await house.call_api(lambda client: client.explain(build_step_request("pooled")))
     assert answer.outcome == "defer"
     assert [need.code for need in answer.needs] == ["approval"]
     assert [[need.code for need in lift] for lift in answer.lifts] == [["approval"]]
     assert "data-protection-officer" in answer.needs[0].message
-    assert await house.ask(lambda client: client.list_intents(), "reader") == []
-    refused = await house.ask(lambda client: client.explain(step("forbidden/x")))
+    assert await house.call_api(lambda client: client.list_intents(), "reader") == []
+    refused = await house.call_api(lambda client: client.explain(build_step_request("forbidden/x")))
     assert (refused.outcome, refused.lifts) == ("refuse", [])
-    assert (await house.ask(lambda client: client.explain(step("scratch")))).outcome == "ungoverned"
-    missing = await house.ask(lambda client: client.explain(step("plain/a", "patients", "plain/b")))
+    assert (
+        await house.call_api(lambda client: client.explain(build_step_request("scratch")))
+    ).outcome == "ungoverned"
+    missing = await house.call_api(
+        lambda client: client.explain(build_step_request("plain/a", "patients", "plain/b"))
+    )
     assert (missing.outcome, missing.causes[0].code) == ("defer", "input_without_lineage")
     assert f"{NORTH}/patients or for {NORTH}/plain/b" in missing.causes[0].message
     # The real one, in the same second, is another intent and is decided.
-    assert (await submit(house, step("plain/a"))).outcome == "execute"
+    assert (await submit_step(house, build_step_request("plain/a"))).outcome == "execute"
 
 
 # Several members
 
 
 async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) -> None:
-    homes = found(place)
+    homes = create_coalition(place)
     # Gossip would tell Clinic South of what nobody there has asked for.
-    without_gossip(homes[SOUTH])
-    async with inhabited(homes) as houses:
+    disable_gossip(homes[SOUTH])
+    async with run_connected_nodes(homes) as houses:
         for member in (NORTH, SOUTH, INSTITUTE):
-            await equip(houses[member])
-        sidecars = {member: await released(houses[member]) for member in (NORTH, SOUTH)}
+            await publish_automation_credential(houses[member])
+        sidecars = {member: await materialize_released_asset(houses[member]) for member in (NORTH, SOUTH)}
         institute = houses[INSTITUTE]
-        form = step("pooled", f"{NORTH}/released", f"{SOUTH}/released", purpose="survival_study", wait_s=0.5)
-        answer = await submit(institute, form)
+        form = build_step_request(
+            "pooled", f"{NORTH}/released", f"{SOUTH}/released", purpose="survival_study", wait_s=0.5
+        )
+        answer = await submit_step(institute, form)
         assert answer.outcome == "defer"
         assert answer.governed_inputs == [f"{NORTH}/released", f"{SOUTH}/released"]
         await approve_by_officer(houses[SOUTH], institute, answer.intent)
-        decided = await institute.ask(lambda client: client.get_step(answer.intent, 10.0))
+        decided = await institute.call_api(lambda client: client.get_step(answer.intent, 10.0))
         assert (decided.outcome, decided.intent) == ("execute", answer.intent)
-        await make(institute, decided, b"pooled")
+        await materialize_output(institute, decided, b"pooled")
 
-        partners = await institute.ask(lambda client: client.list_partner_assets())
+        partners = await institute.call_api(lambda client: client.list_partner_assets())
         assert {each.asset for each in partners} >= {f"{NORTH}/released", f"{SOUTH}/released"}
         assert next(each for each in partners if each.asset == f"{NORTH}/released").governance.owners == [
             NORTH
         ]
 
         # A bundle holds what partners hold: it is fetched, and a stranger verifies it.
-        lineage = await institute.ask(lambda client: client.get_lineage("pooled"), "reader")
+        lineage = await institute.call_api(lambda client: client.get_lineage("pooled"), "reader")
         assert lineage["complete"]
         assert [each["asset"].split("/")[1] for each in lineage["actuations"]] == [
             "pooled", "released", "released", "patients", "patients",
         ]  # fmt: skip
-        bundle = await institute.ask(lambda client: client.export_bundle("pooled"), "reader")
+        bundle = await institute.call_api(lambda client: client.export_bundle("pooled"), "reader")
         report = verify_bundle(bundle, parse_roots(houses[NORTH].home.roots.read_text()), ENGINES)
         assert report.level == "re-judged"
         assert report.kinds["actuation"] == 5
 
         # With its writer down a known head is enough, and so is the sidecar that lay beside the bytes.
-        await houses[NORTH].end()
-        await institute.until(lambda status: status["reachable"] == 3)
-        explained = await institute.ask(lambda client: client.explain(form))
+        await houses[NORTH].shut_down()
+        await institute.wait_for_status(lambda status: status["reachable"] == 3)
+        explained = await institute.call_api(lambda client: client.explain(form))
         assert [cause.code for cause in explained.causes] != ["input_without_lineage"]
         south = houses[SOUTH]
-        unseen = step("pooled", f"{NORTH}/released", purpose="survival_study")
-        assert (await south.ask(lambda client: client.explain(unseen))).causes[
+        unseen = build_step_request("pooled", f"{NORTH}/released", purpose="survival_study")
+        assert (await south.call_api(lambda client: client.explain(unseen))).causes[
             0
         ].code == "input_without_lineage"
         brought = InputSpec(f"{NORTH}/released", sidecar=sidecars[NORTH])
         known = dataclasses.replace(unseen, inputs=[brought])
-        explained = await south.ask(lambda client: client.explain(known))
+        explained = await south.call_api(lambda client: client.explain(known))
         assert explained.causes[0].code != "input_without_lineage"
 
 
-async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent: str) -> None:
+async def approve_by_officer(officer: InProcessNode, author: InProcessNode, intent: str) -> None:
     """What waits is listed with what to do, and a person's own key at another organization approves it."""
-    await author.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
-    (row,) = await author.ask(lambda client: client.list_waiting_intents(), "reader")
+    await author.wait_for_status(
+        lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"]
+    )
+    (row,) = await author.call_api(lambda client: client.list_waiting_intents(), "reader")
     assert row["intent"] == intent
     assert row["needs"][0]["parameters"] == {"class": "data-protection-officer"}
     assert row["needs"][0]["deed"].startswith(f"comity approve {intent}")
@@ -194,13 +222,15 @@ async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent
         actions=("approve",),
         assets=("*/pooled",),
     )
-    credential, _ = sign_credential(hand_of(officer.home), wish)
+    credential, _ = sign_credential(create_signing_context(officer.home), wish)
     await submit_record(officer, credential)
-    shown = await officer.ask(lambda client: client.get_intent(intent), "reader")
+    shown = await officer.call_api(lambda client: client.get_intent(intent), "reader")
     assert shown["standing"] == "seen"
-    author_of_approval = hand_of(officer.home).load_holder_identity(path, credential)
+    author_of_approval = create_signing_context(officer.home).load_holder_identity(path, credential)
     digest = bytes.fromhex(
-        (await officer.ask(lambda client: client.get_record(intent), "reader"))["header"]["body"]["digest"]
+        (await officer.call_api(lambda client: client.get_record(intent), "reader"))["header"]["body"][
+            "digest"
+        ]
     )
     approval = author_of_approval.create_record(
         "observation",
@@ -214,19 +244,19 @@ async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent
 
 
 async def test_a_live_owner_that_is_down_is_named(place: Path) -> None:
-    async with inhabited(found(place)) as houses:
+    async with run_connected_nodes(create_coalition(place)) as houses:
         for member in (NORTH, INSTITUTE):
-            await equip(houses[member])
-        await released(houses[NORTH])
+            await publish_automation_credential(houses[member])
+        await materialize_released_asset(houses[NORTH])
         institute = houses[INSTITUTE]
-        form = step("plain/x", f"{NORTH}/released", purpose="survival_study", wait_s=0.0)
-        assert (await institute.ask(lambda client: client.explain(form))).outcome == "execute"
-        await houses[NORTH].end()
-        await institute.until(lambda status: status["reachable"] == 3)
-        answer = await institute.ask(lambda client: client.explain(form))
+        form = build_step_request("plain/x", f"{NORTH}/released", purpose="survival_study", wait_s=0.0)
+        assert (await institute.call_api(lambda client: client.explain(form))).outcome == "execute"
+        await houses[NORTH].shut_down()
+        await institute.wait_for_status(lambda status: status["reachable"] == 3)
+        answer = await institute.call_api(lambda client: client.explain(form))
         assert answer.outcome == "defer"
         assert [(c.code, c.parameters) for c in answer.causes] == [("owner_silent", {"member": NORTH})]
-        await houses[SOUTH].end()
-        await institute.until(lambda status: status["reachable"] == 2)
-        answer = await institute.ask(lambda client: client.explain(form))
+        await houses[SOUTH].shut_down()
+        await institute.wait_for_status(lambda status: status["reachable"] == 2)
+        answer = await institute.call_api(lambda client: client.explain(form))
         assert (answer.outcome, answer.causes[-1].code) == ("held", "no_quorum")

@@ -11,7 +11,15 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import approver, equip, make, solo, step, submit, submit_record
+from api_calls import (
+    build_step_request,
+    create_approver,
+    materialize_output,
+    publish_automation_credential,
+    run_solo_node,
+    submit_record,
+    submit_step,
+)
 from comity.attestation.state_machines.releases import sign_asset_release_approval
 from comity.node.client import InvalidRequestError, NodeClient, NotFoundError, ReleaseRequest, ReleaseResponse
 from comity.node.coalition.coalition_file import read_coalition_file
@@ -19,28 +27,36 @@ from comity.node.coalition.epoch_view import summarize_epoch
 from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
-from command_line import comity
-from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
-from waiting import Wait
-from world import INSTITUTE, NORTH, SOUTH, policy_body
+from command_line import run_comity
+from in_process_nodes import (
+    DEADLINE_S,
+    InProcessNode,
+    create_coalition,
+    create_signing_context,
+    run_connected_nodes,
+)
+from memory_coalition import INSTITUTE, NORTH, SOUTH, build_policy_body
+from waiting import PollTimer
 
 OFFICER = "data-protection-officer"
 
 
-async def version(house: RunningHouse, output: str, *inputs: str) -> str:
+async def version(house: InProcessNode, output: str, *inputs: str) -> str:
     """Make an asset; answers with the id of the version."""
-    sidecar = await make(house, await submit(house, step(output, *inputs)), b"made")
+    sidecar = await materialize_output(
+        house, await submit_step(house, build_step_request(output, *inputs)), b"made"
+    )
     return decode_sidecar(b64decode(sidecar)).actuation.hex()
 
 
-async def asked(house: RunningHouse, made: str, member: str = NORTH, **how: Any) -> ReleaseResponse:
-    return await house.ask(partial(NodeClient.check_release, form=ReleaseRequest(made, member, **how)))
+async def asked(house: InProcessNode, made: str, member: str = NORTH, **how: Any) -> ReleaseResponse:
+    return await house.call_api(partial(NodeClient.check_release, form=ReleaseRequest(made, member, **how)))
 
 
 @pytest.mark.slow
 async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
     releases = (Release("plain", (NORTH,), ("officer",)), Release("health", ("clinic-south.example",)))
-    async with solo(place, policy=policy_body(releases=releases)) as house:
+    async with run_solo_node(place, policy=build_policy_body(releases=releases)) as house:
         versions = [await version(house, asset) for asset in ("plain/a", "patients")]
         answer = await asked(house, versions[0])
         assert (answer.allowed, answer.approvals) == (False, ["officer"])
@@ -57,11 +73,11 @@ async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
     assert [each["approvals"] for each in policy["releases"]] == [["officer"], []]
 
 
-async def command(house: RunningHouse, *words: str) -> str:
-    return (await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path))).output
+async def command(house: InProcessNode, *words: str) -> str:
+    return (await trio.to_thread.run_sync(lambda: run_comity(*words, "--home", house.home.path))).output
 
 
-async def see_transitions_chosen(house: RunningHouse, asset: str) -> None:
+async def see_transitions_chosen(house: InProcessNode, asset: str) -> None:
     """The house holds one transition, about the asset, and it was withdrawn."""
     for chosen, count in (
         (("--outcome", "revoked", "--class", "plain", "--asset", asset, "--limit", "1"), 1),
@@ -73,7 +89,7 @@ async def see_transitions_chosen(house: RunningHouse, asset: str) -> None:
         assert len(rows) == count, chosen
 
 
-async def see_releases_chosen(institute: RunningHouse) -> None:
+async def see_releases_chosen(institute: InProcessNode) -> None:
     """The institute holds two agreements, and one copy waits."""
     for chosen, members in (
         (("--outcome", "waiting"), [NORTH]),
@@ -101,7 +117,7 @@ async def see_releases_chosen(institute: RunningHouse) -> None:
     assert len(set.union(*shown)) == 2
 
 
-async def see_uses(institute: RunningHouse, asset: str) -> None:
+async def see_uses(institute: InProcessNode, asset: str) -> None:
     """The institute has made one asset from the clinic's, and a partner got a copy of it."""
     for words, told in (
         ((f"{NORTH}/plain/a",), "node/n1 (automation)  care     plain/b  1 "),
@@ -116,7 +132,7 @@ async def see_uses(institute: RunningHouse, asset: str) -> None:
         assert told in await command(institute, "uses", *words), words
 
 
-async def copies_waiting(house: RunningHouse) -> dict[str, list[tuple[str, Any]]]:
+async def copies_waiting(house: InProcessNode) -> dict[str, list[tuple[str, Any]]]:
     """By step: what the copies of its results lack, as `comity waiting`, the page and the webhook list it."""
     rows = json.loads(await command(house, "waiting", "--json"))
     found = {
@@ -124,7 +140,7 @@ async def copies_waiting(house: RunningHouse) -> dict[str, list[tuple[str, Any]]
         for row in rows
         if not row["intent"]
     }
-    looked = await house.ask(lambda client: client.list_waiting_intents(), "reader")
+    looked = await house.call_api(lambda client: client.list_waiting_intents(), "reader")
     assert [row["step"] for row in looked if not row["intent"]] == list(found)
     for words in (("waiting",), ("why", "plain/b")):
         assert "comity release approve institute.example/plain/b --to " in await command(house, *words)
@@ -133,12 +149,12 @@ async def copies_waiting(house: RunningHouse) -> dict[str, list[tuple[str, Any]]
 
 async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
     """The institute's table is made from a clinic's, so the clinic has a say over copies."""
-    policy = policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
-    homes = found(place, (NORTH, SOUTH, INSTITUTE), policy=policy)
-    async with inhabited(homes) as houses:
+    policy = build_policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
+    homes = create_coalition(place, (NORTH, SOUTH, INSTITUTE), policy=policy)
+    async with run_connected_nodes(homes) as houses:
         institute = houses[INSTITUTE]
         for member in (NORTH, INSTITUTE):
-            await equip(houses[member])
+            await publish_automation_credential(houses[member])
         await version(houses[NORTH], "plain/a")
         made = await version(institute, "plain/b", f"{NORTH}/plain/a")
         asset = f"{INSTITUTE}/plain/b"
@@ -150,9 +166,9 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
 
         async def until(member: str, wanted: list[tuple[str, Any]]) -> None:
             """Ask until the clinic's word has arrived."""
-            wait = Wait(DEADLINE_S)
+            wait = PollTimer(DEADLINE_S)
             while await lacks(member) != wanted:
-                await wait.let_run()
+                await wait.pause_async()
 
         both = [("copy_not_approved", SOUTH), ("copy_not_agreed", SOUTH)]
         assert await lacks(SOUTH) == both
@@ -168,14 +184,14 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         await until(SOUTH, both)
         await see_transitions_chosen(houses[NORTH], asset)
         # An agreement that is over counts for nothing.
-        hand = hand_of(homes[NORTH])
+        hand = create_signing_context(homes[NORTH])
         clinic = hand.load_organization_identity(None, hand.read_coalition_id())
         await submit_record(
             institute, sign_asset_release_approval(clinic, asset, "*", now() - 1, now() - 100)
         )
         assert await lacks(SOUTH) == both
         key = place / "officer.pem"
-        by_officer = ("--key", str(key), "--credential", await approver(institute, key, OFFICER))
+        by_officer = ("--key", str(key), "--credential", await create_approver(institute, key, OFFICER))
         said = await command(institute, "release", "approve", "plain/b", "--to", SOUTH, *by_officer)
         assert "still missing: clinic-north.example owns part of the data" in said
         assert await lacks(SOUTH) == [("copy_not_agreed", SOUTH)]
@@ -195,7 +211,7 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         on_record = (await asked(institute, made, SOUTH, copying=True)).record
         assert on_record == (await asked(institute, made, SOUTH)).record
         for house in (institute, houses[NORTH]):
-            shown = await house.ask(lambda client: client.get_record(on_record), "reader")
+            shown = await house.call_api(lambda client: client.get_record(on_record), "reader")
             assert shown["body"]["claim"] == "released_to"
             assert (shown["header"]["subject"], shown["body"]["parameters"]) == ([made], {"member": SOUTH})
         await see_uses(institute, asset)
@@ -205,13 +221,13 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
 
 
 async def test_an_agreement_that_cannot_help_says_why(place: Path) -> None:
-    policy = policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
-    async with solo(place, policy=policy) as house:
+    policy = build_policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
+    async with run_solo_node(place, policy=policy) as house:
         await version(house, "plain/a")
 
         async def approve(*by: object, status: int) -> str:
             words = ("release", "approve", "plain/a", "--to", "*", *by, "--home", house.home.path)
-            return (await trio.to_thread.run_sync(lambda: comity(*words, status=status))).output
+            return (await trio.to_thread.run_sync(lambda: run_comity(*words, status=status))).output
 
         said = await approve(status=1)
         assert (
@@ -221,7 +237,7 @@ async def test_an_agreement_that_cannot_help_says_why(place: Path) -> None:
         for name, status in (("data-steward", 1), (OFFICER, 0)):
             key = place / f"{name}.pem"
             said = await approve(
-                "--key", key, "--credential", await approver(house, key, name), status=status
+                "--key", key, "--credential", await create_approver(house, key, name), status=status
             )
             problem = (
                 f"no effect: the release requires approval from someone in the authority class {OFFICER}"

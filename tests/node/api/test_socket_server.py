@@ -256,4 +256,4 @@ async def test_an_upgrade_to_a_web_socket_is_refused_and_is_no_fault(house) -> N
     for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
         answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))
         assert (answered[0], answered[1]["code"]) == (status, code)
-    assert (await house.until(lambda status: True))["votes"]
+    assert (await house.wait_for_status(lambda status: True))["votes"]

@@ -17,9 +17,9 @@ from comity.node.api.step_requests import (
 )
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from memory_coalition import INSTITUTE, NORTH, SOUTH, MemoryCoalition
 from memory_network import MemoryNetwork
-from nodes import RunningNode, TrioClock
-from world import INSTITUTE, NORTH, SOUTH, World
+from virtual_time_nodes import TrioClock, VirtualTimeNode
 
 
 class Partners:
@@ -52,8 +52,8 @@ async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: 
 async def test_steps_that_read_the_same_ask_for_it_once(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, partners = World(), Partners("nobody")
-    node = RunningNode(world[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
+    world, partners = MemoryCoalition(), Partners("nobody")
+    node = VirtualTimeNode(world[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
     node.core.admit_records(world.common)
     node.core.drain_outbox()
     monkeypatch.setattr(node.service, "fetch_head", partners.fetch_head)

@@ -15,7 +15,13 @@ from typing import Any, TypeVar
 import pytest
 import trio
 
-from api_calls import CODE, equip, make, step, submit
+from api_calls import (
+    CODE_DIGEST,
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    submit_step,
+)
 from comity.node.api import bridge_routes, launch_routes
 from comity.node.client import (
     AbandonRunRequest,
@@ -52,11 +58,11 @@ from comity.node.node_dir.worker_certificates import (
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.node_access.retrying_client import RetryingClient
-from command_line import comity
-from cutting_proxy import Cut, CuttingProxy
-from older_stores import sql
-from serving_workers import serving
-from world import NORTH
+from command_line import run_comity
+from cutting_proxy import CutPoint, CuttingProxy
+from memory_coalition import NORTH
+from older_stores import execute_sql
+from worker_host import run_worker_host
 
 T = TypeVar("T")
 
@@ -72,9 +78,9 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
 ) -> None:
     # A proxy of the company is not for the node.
     monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:1")
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         access = await served.issue("etl-1", "plain/a")
-        answer = await ask(access, lambda client: client.submit_step(step("plain/a")))
+        answer = await ask(access, lambda client: client.submit_step(build_step_request("plain/a")))
         assert answer.outcome == "execute"
         governed = await ask(access, lambda client: client.get_governed_assets())
         assert (governed.member, governed.namespaces) == (NORTH, [NORTH])
@@ -84,8 +90,10 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
                 await ask(access, look)
             assert raised.value.code == "not_found"
         home = served.house.home.path
-        assert [row["name"] for row in comity("worker", "list", "--home", home, "--json").json] == ["etl-1"]
-        comity("worker", "revoke", "etl-1", "--home", home)
+        assert [row["name"] for row in run_comity("worker", "list", "--home", home, "--json").json] == [
+            "etl-1"
+        ]
+        run_comity("worker", "revoke", "etl-1", "--home", home)
         with pytest.raises(InvalidTokenError, match="revoked"):
             await ask(access, lambda client: client.get_step(answer.intent))
         # The same name is free again, and the old token stays unknown.
@@ -96,7 +104,7 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
 
 @pytest.mark.slow
 async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         before = time.time() - 2 * 86_400
         with monkeypatch.context() as earlier:
             earlier.setattr(time, "time", lambda: before)
@@ -109,7 +117,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
 async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node_is_trusted(
     place: Path,
 ) -> None:
-    async with serving(place, workers_names=("localhost",)) as served:
+    async with run_worker_host(place, workers_names=("localhost",)) as served:
         access = await served.issue("etl", "**")
         assert access.node.startswith("https://localhost:")
         pem = ssl.DER_cert_to_PEM_cert(base64.b64decode(access.ca))
@@ -140,12 +148,12 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
     digest = sha256(b"b").hex()
     cause = [CodedReason("row_count_wrong")]
     launch = LaunchRequest(
-        "dagster", "run-9", "study", CODE, [LaunchStepSpec("plain/b", [OutputSpec("plain/b")])]
+        "dagster", "run-9", "study", CODE_DIGEST, [LaunchStepSpec("plain/b", [OutputSpec("plain/b")])]
     )
     return {
-        "/v1/steps": lambda its: its.submit_step(step("plain/b")),
+        "/v1/steps": lambda its: its.submit_step(build_step_request("plain/b")),
         "/v1/steps/{intent}": lambda its: its.get_step(intent),
-        "/v1/explanations": lambda its: its.explain(step("plain/b")),
+        "/v1/explanations": lambda its: its.explain(build_step_request("plain/b")),
         "/v1/reads": lambda its: its.verify_input(ReadRequest("", "plain/b", digest, 1)),
         "/v1/starts": lambda its: its.start_output(StartRequest(intent, "plain/b")),
         "/v1/actuations": lambda its: its.record_materialization(
@@ -184,13 +192,15 @@ OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
 
 
 async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
-    async with serving(place) as served:
-        answer = await submit(served.house, step("plain/b"))
+    async with run_worker_host(place) as served:
+        answer = await submit_step(served.house, build_step_request("plain/b"))
         access = await served.issue("etl", "plain/a")
-        started = await served.house.ask(lambda its: its.start_output(StartRequest(answer.intent, "plain/b")))
-        made = await submit(served.house, step("plain/b", run="run-2"))
-        await make(served.house, made, b"b")
-        lineage: Any = await served.house.ask(lambda its: its.get_lineage("plain/b"), "reader")
+        started = await served.house.call_api(
+            lambda its: its.start_output(StartRequest(answer.intent, "plain/b"))
+        )
+        made = await submit_step(served.house, build_step_request("plain/b", run="run-2"))
+        await materialize_output(served.house, made, b"b")
+        lineage: Any = await served.house.call_api(lambda its: its.get_lineage("plain/b"), "reader")
         calls = outside(answer.intent, started.start, lineage["target"])
         routes = {route.path for each in (bridge_routes, launch_routes) for route in each.routes.operations}
         assert routes == calls.keys() | UNBOUNDED | OF_RUNS
@@ -209,19 +219,23 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
         with pytest.raises(NotPermittedError, match=PLAIN_B):
             await ask(access, lambda its: its.report_refusal(failed))
         # An intent of its own does not open those of others, and no policy covers the scratch.
-        assert (await ask(access, lambda its: its.submit_step(step("plain/a")))).outcome == "execute"
-        assert (await ask(access, lambda its: its.submit_step(step("scratch")))).outcome == "ungoverned"
+        assert (
+            await ask(access, lambda its: its.submit_step(build_step_request("plain/a")))
+        ).outcome == "execute"
+        assert (
+            await ask(access, lambda its: its.submit_step(build_step_request("scratch")))
+        ).outcome == "ungoverned"
 
 
 async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path) -> None:
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
 
         def launch(run: str, asset: str) -> LaunchRequest:
             steps = [LaunchStepSpec(asset, [OutputSpec(asset, media_type="text/csv")])]
-            return LaunchRequest("dagster", run, "study", CODE, steps, holds=True)
+            return LaunchRequest("dagster", run, "study", CODE_DIGEST, steps, holds=True)
 
         # The approval of a person is missing.
-        assert (await served.house.ask(lambda its: its.submit_launch(launch("run-1", "pooled")))).steps[
+        assert (await served.house.call_api(lambda its: its.submit_launch(launch("run-1", "pooled")))).steps[
             0
         ].outcome == "defer"
         own, other = await served.issue("own", "pooled"), await served.issue("other", "plain/a")
@@ -240,15 +254,15 @@ async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path)
 
 
 async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> None:
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         access = await served.issue("trial", "**", realm="preview/trial")
         with pytest.raises(
             NotPermittedError,
             match="environment production, but the token for the worker trial is limited to preview/trial",
         ):
-            await ask(access, lambda its: its.submit_step(step("plain/a")))
-        trial = await equip(served.house, realms=("preview/trial",))
-        form = step("plain/a", credential=trial.id.hex())
+            await ask(access, lambda its: its.submit_step(build_step_request("plain/a")))
+        trial = await publish_automation_credential(served.house, realms=("preview/trial",))
+        form = build_step_request("plain/a", credential=trial.id.hex())
         assert (await ask(access, lambda its: its.submit_step(form))).outcome == "execute"
 
 
@@ -258,12 +272,12 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", ["before", "after", "within"])
 async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
-    place: Path, cut: Cut, monkeypatch: pytest.MonkeyPatch
+    place: Path, cut: CutPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.steps.node_access.retrying_client.RETRY_INTERVAL_S", 0.02)
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
-        with proxy.running() as access:
+        with proxy.serve() as access:
             client = RetryingClient(NodeClient.from_worker_access(access), 20.0)
 
             async def twice(call: Callable[[NodeClient], T]) -> T:
@@ -274,7 +288,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
                 assert len(proxy.arrived) - before == (1 if cut == "before" else 2)
                 return answer
 
-            answer = await twice(lambda its: its.submit_step(step("plain/a")))
+            answer = await twice(lambda its: its.submit_step(build_step_request("plain/a")))
             started = await twice(lambda its: its.start_output(StartRequest(answer.intent, "plain/a")))
             assert started.attempt == 1
             digest, cause = sha256(b"a").hex(), [CodedReason("row_count_wrong")]
@@ -290,9 +304,9 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
             refusal = RefusalRequest("run-1", "plain/a", ["plain/a"], "refused here")
             await twice(lambda its: its.report_refusal(refusal))
         kinds = ("intent", "start", "actuation", "verification", "observation")
-        count = dict(sql(served.house.home.store, "SELECT kind, count(*) FROM records GROUP BY kind"))
+        count = dict(execute_sql(served.house.home.store, "SELECT kind, count(*) FROM records GROUP BY kind"))
         assert [count[kind] for kind in kinds] == [1, 2, 2, 1, 3], "one observation begins the log"
-        why: Any = await served.house.ask(lambda its: its.get_explanation("run-1"), "reader")
+        why: Any = await served.house.call_api(lambda its: its.get_explanation("run-1"), "reader")
         assert len(why["refused"]) == 1
 
 
@@ -300,7 +314,7 @@ async def test_a_certificate_that_ends_is_renewed_without_a_restart(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.api.worker_port.RENEWAL_INTERVAL_S", 0.05)
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         home, config = served.house.home, read_config(served.house.home.config)
         host, port = config.workers_listen.split(":")
         shown = {await trio.to_thread.run_sync(ssl.get_server_certificate, (host, int(port)))}
@@ -317,13 +331,13 @@ async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.api.worker_port.configure_connection_limit", lambda: 4)
-    async with serving(place) as served:
+    async with run_worker_host(place) as served:
         access = await served.issue("etl", "**")
         with ExitStack() as crowd:
             for _ in range(12):
                 port = int(access.node.rpartition(":")[2])
                 crowd.enter_context(socket.create_connection(("127.0.0.1", port)))
-            assert (await submit(served.house, step("plain/a"))).outcome == "execute"
+            assert (await submit_step(served.house, build_step_request("plain/a"))).outcome == "execute"
             # They have not even begun to encrypt, so a worker takes the place of one.
             assert await ask(access, NodeClient.list_partner_assets) == []
 

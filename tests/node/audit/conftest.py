@@ -2,9 +2,9 @@
 
 import pytest
 
-from stopped_clinic import stopped_clinic
+from stopped_clinic import create_stopped_clinic
 
 
 @pytest.fixture(scope="package")
 def clinic():
-    yield from stopped_clinic()
+    yield from create_stopped_clinic()

@@ -38,11 +38,11 @@ def describe_all_terms() -> list[str]:
     from comity.node.audit.past_governance import GovernanceHistory
     from comity.node.messages.catalog import load_catalog
     from comity.protocol.bodies.outcome import Cause, Need, Obligation
-    from report_vectors import OF_FORMS
+    from report_vectors import VECTORS_BY_FORMAT
 
     return [
         GovernanceHistory(lambda _: None, "", 0, names=False, form=form).describe_reason(b"", term)
-        for form in OF_FORMS
+        for form in VECTORS_BY_FORMAT
         for code, (page, *_) in load_catalog().items()
         for values in [dict(page.example)]
         for term in (Cause(code, "", values), Need(code, values), Obligation(code, values))
@@ -54,15 +54,15 @@ def verify_reworded() -> dict[str, Any]:
     from comity.node.messages.catalog import load_catalog
     from comity.node.messages.reason_text import format_cause
     from comity.protocol.bodies.engine_media_types import VIEW_MESSAGE
-    from report_vectors import OF_FORMS, result_of
+    from report_vectors import VECTORS_BY_FORMAT, verify_vector
 
     for page in (page for of_code in load_catalog().values() for page in of_code if page.sentence):
         object.__setattr__(page, "sentence", f"{MARKER} {page.sentence}")
     failures = [
         f"{folder.name}: {vector['about']}"
-        for folder in OF_FORMS.values()
+        for folder in VECTORS_BY_FORMAT.values()
         for vector in json.loads((folder / "expected.json").read_text())
-        if vector["result"]["status"] == 0 and result_of(folder, vector) != vector["result"]
+        if vector["result"]["status"] == 0 and verify_vector(folder, vector) != vector["result"]
     ]
     live = [format_cause("intent_expired", {}), VIEW_MESSAGE]
     return {

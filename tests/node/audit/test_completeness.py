@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from audited import rows_of, signed_again
+from audit_scenario import read_decision_rows, tamper_and_resign_report
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.attestation.logs.origins import verify_checkpoint
 from comity.attestation.logs.tree import IncrementalMerkleTree, build_consistency_proof
@@ -23,15 +23,23 @@ from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.limits import LATE_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from command_line import comity
-from older_stores import make_older, sql
-from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing
-from world import SOUTH
+from command_line import run_comity
+from memory_coalition import SOUTH
+from older_stores import downgrade_store, execute_sql
+from stopped_clinic import (
+    DELETE_CHECKPOINTS_SQL,
+    EXTERNAL_WITNESS,
+    REFUSAL_FILTER,
+    REMOVE_REFUSAL_SQL,
+    TRUNCATE_LOG_SQL,
+    StoppedClinic,
+    is_reported_missing,
+)
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
+def test_a_whole_log_is_green_and_names_its_witness(clinic: StoppedClinic) -> None:
     log = clinic.summary["log"]
     assert (clinic.summary["enforced"], log["exceptions"], log["shows"], log["unwitnessed"]) == (
         True,
@@ -47,14 +55,17 @@ def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
         note.find_valid_cosignature(parse_verifier(log["witnesses"][0]["key"]))[0]
         == log["witnesses"][0]["until"]
     )
-    said = comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
+    said = run_comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
     assert said.startswith("Rules were enforced")
     assert f"Witnessed by coalition member {SOUTH}" in said
-    assert "has no cosignature from" in comity("verify", clinic.first, "--witness", OUTSIDE, status=1).output
-    comity("verify", clinic.first, "--witness", "nobody", status=2)
+    assert (
+        "has no cosignature from"
+        in run_comity("verify", clinic.first, "--witness", EXTERNAL_WITNESS, status=1).output
+    )
+    run_comity("verify", clinic.first, "--witness", "nobody", status=2)
 
 
-def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
+def test_a_report_says_how_much_it_proves(clinic: StoppedClinic, place: Path) -> None:
     copy = clinic.copy(place)
     assert copy.audit("--outcome", "refuse")[1]["log"]["shows"] == "records"
     folder, said = copy.audit("--no-bundles")
@@ -63,49 +74,51 @@ def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
         False,
         False,
     )
-    assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
+    assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
 
 
 @pytest.mark.parametrize(
     ("script", "words", "has_row"),
     [
         (
-            f"UPDATE records SET at = 5, kind = 'start' WHERE {REFUSAL} OR kind = 'intent'",
+            f"UPDATE records SET at = 5, kind = 'start' WHERE {REFUSAL_FILTER} OR kind = 'intent'",
             ": kind, at",
             True,
         ),
         (
-            f"DELETE FROM subjects WHERE row IN (SELECT row FROM records WHERE {REFUSAL})",
+            f"DELETE FROM subjects WHERE row IN (SELECT row FROM records WHERE {REFUSAL_FILTER})",
             ": subjects",
             True,
         ),
-        (f"UPDATE records SET body = 'x', erased = 1 WHERE {REFUSAL}", "The body of", False),
-        (f"UPDATE records SET header = 7, own_index = 'x' WHERE {REFUSAL}", "The header of", False),
+        (f"UPDATE records SET body = 'x', erased = 1 WHERE {REFUSAL_FILTER}", "The body of", False),
+        (f"UPDATE records SET header = 7, own_index = 'x' WHERE {REFUSAL_FILTER}", "The header of", False),
         (
-            f"DELETE FROM records WHERE {REFUSAL}; INSERT INTO facts VALUES ('pruned', '4e9')",
+            f"DELETE FROM records WHERE {REFUSAL_FILTER}; INSERT INTO facts VALUES ('pruned', '4e9')",
             "is missing",
             False,
         ),
         (
-            f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL}); {UNSIGN}",
+            f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL_FILTER}); {DELETE_CHECKPOINTS_SQL}",
             "log is missing",
             True,
         ),
     ],
     ids=["columns", "subjects", "body", "header", "forged pruning", "leaf"],
 )
-def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, script, words, has_row) -> None:
+def test_an_edit_of_the_store_names_the_record(
+    clinic: StoppedClinic, place: Path, script, words, has_row
+) -> None:
     copy = clinic.copy(place, script.replace("4e9", "4000000000"))
     folder, said = copy.audit("--since", format_utc_timestamp(int(time.time()) - 3_600), status=1)
-    assert is_missing(said, words, clinic.refusal), said["missing"]
-    assert ("refuse" in [row["outcome"] for row in rows_of(folder)]) == has_row
+    assert is_reported_missing(said, words, clinic.refusal), said["missing"]
+    assert ("refuse" in [row["outcome"] for row in read_decision_rows(folder)]) == has_row
 
 
 @pytest.mark.parametrize(
     ("script", "words"),
     [
-        (REMOVE, "do not match the checkpoint"),
-        (CUT, "do not match the checkpoint"),
+        (REMOVE_REFUSAL_SQL, "do not match the checkpoint"),
+        (TRUNCATE_LOG_SQL, "do not match the checkpoint"),
         ("DELETE FROM logs", "that log is missing"),
         ("UPDATE logs SET ahead = x'01'", "comity key renew"),
         (
@@ -115,45 +128,48 @@ def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, scri
     ],
     ids=["renumbered", "cut", "no log", "set back", "notes"],
 )
-def test_a_changed_log_is_a_finding(clinic: Clinic, place: Path, script: str, words: str) -> None:
-    assert is_missing(clinic.copy(place, script).audit(status=1)[1], words)
+def test_a_changed_log_is_a_finding(clinic: StoppedClinic, place: Path, script: str, words: str) -> None:
+    assert is_reported_missing(clinic.copy(place, script).audit(status=1)[1], words)
 
 
 def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
-    clinic: Clinic, place: Path
+    clinic: StoppedClinic, place: Path
 ) -> None:
-    copy = clinic.copy(place, CUT + UNSIGN)
+    copy = clinic.copy(place, TRUNCATE_LOG_SQL + DELETE_CHECKPOINTS_SQL)
     folder, said = copy.audit()
     assert (said["enforced"], said["log"]["witnesses"]) == (False, [])
-    after = comity("verify", folder, "--after", clinic.first, "--json", status=1).json
-    assert is_missing(after, "No signed record explains")
-    assert is_missing(after, f"Removed or changed: refusal {clinic.refusal}")
+    after = run_comity("verify", folder, "--after", clinic.first, "--json", status=1).json
+    assert is_reported_missing(after, "No signed record explains")
+    assert is_reported_missing(after, f"Removed or changed: refusal {clinic.refusal}")
     # The node signs a history without the refusal.
-    copy = clinic.copy(place, REMOVE + UNSIGN)
+    copy = clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     copy.run()
     unsigned, (forked, _) = folder, copy.audit()
-    assert is_missing(
-        comity("verify", forked, "--after", clinic.first, "--json", status=1).json,
+    assert is_reported_missing(
+        run_comity("verify", forked, "--after", clinic.first, "--json", status=1).json,
         "two conflicting histories",
     )
     shorter, _ = clinic.copy(
-        place, CUT + UNSIGN + "DELETE FROM leaves WHERE position = (SELECT max(position) FROM leaves)"
+        place,
+        TRUNCATE_LOG_SQL
+        + DELETE_CHECKPOINTS_SQL
+        + "DELETE FROM leaves WHERE position = (SELECT max(position) FROM leaves)",
     ).audit(status=1)
-    assert is_missing(
-        comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power failure"
+    assert is_reported_missing(
+        run_comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power failure"
     )
 
 
-def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
+def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: StoppedClinic, place: Path, monkeypatch) -> None:
     copy, matters = clinic.copy(place), row_writing.row_sources.iter_row_sources
-    (refused,) = (row["record"] for row in rows_of(clinic.first) if row["outcome"] == "refuse")
+    (refused,) = (row["record"] for row in read_decision_rows(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
             row_writing.row_sources,
             "iter_row_sources",
             lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused),
         )
-        assert is_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
+        assert is_reported_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
     folder, _ = copy.audit()
     line = (folder / "log/headers").read_text().splitlines()[-1]
     for name, old, new, words in (
@@ -161,68 +177,78 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
         ("statement.json", '"headers": [\n   0', '"headers": [\n   1', "requires positions 0"),
         ("statement.json", '"log/1.bundle"\n', "", "The timeline is missing"),
     ):
-        changed = signed_again(folder, copy, name, old, new)
-        assert is_missing(comity("verify", changed, "--json", status=1).json, words)
+        changed = tamper_and_resign_report(folder, copy, name, old, new)
+        assert is_reported_missing(run_comity("verify", changed, "--json", status=1).json, words)
 
 
-def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path, monkeypatch) -> None:
+def test_records_after_a_later_cosignature_are_late(clinic: StoppedClinic, place: Path, monkeypatch) -> None:
     copy = clinic.copy(place)
     monkeypatch.setattr(report_context, "now", lambda: int(time.time()) + 2 * LATE_S)
     (earlier,) = set(clinic.first.parent.glob("report-*")) - {clinic.first}
-    copy.cosigned(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
+    copy.add_cosignature(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
     folder, said = copy.audit()
     assert clinic.refusal in [each["record"] for each in said["log"]["late"] if each["own"]]
     assert any("added to the log late" in each for each in said["log"]["exceptions"])
-    assert "whose key you specified" in comity("verify", folder, "--witness", OUTSIDE).output
+    assert "whose key you specified" in run_comity("verify", folder, "--witness", EXTERNAL_WITNESS).output
     # A second leaf of a record counts at its first place. The epoch states a time two minutes back.
     again = "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
     copy = clinic.copy(place, again)
-    copy.cosigned(int(time.time()) + LATE_S - 60)
+    copy.add_cosignature(int(time.time()) + LATE_S - 60)
     assert copy.audit()[1]["log"]["late"] == []
 
 
-def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(clinic: Clinic, place: Path) -> None:
+def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(
+    clinic: StoppedClinic, place: Path
+) -> None:
     for ahead, counts in ((0, True), (120, False)):
         copy = clinic.copy(place)
-        copy.cosigned(int(time.time()) + ahead)
+        copy.add_cosignature(int(time.time()) + ahead)
         log = copy.audit()[1]["log"]
-        assert (OUTSIDE.name in [witness["name"] for witness in log["witnesses"]]) == counts
+        assert (EXTERNAL_WITNESS.name in [witness["name"] for witness in log["witnesses"]]) == counts
         assert any("dated after this report" in text for text in log["exceptions"]) != counts
 
 
-def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, place: Path, monkeypatch) -> None:
+def test_a_later_period_has_all_ids_and_none_of_the_headers(
+    clinic: StoppedClinic, place: Path, monkeypatch
+) -> None:
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
     folder, said = clinic.copy(place).audit("--since", format_utc_timestamp(later - 60))
     assert f"{SOUTH} has cosigned the log only up to" in "".join(said["log"]["exceptions"])
     assert (folder / "log/headers").read_bytes() == b""
-    assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
-    assert "Verify the newer report" in comity("verify", clinic.first, "--after", folder, status=2).errors
-    copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL}")
-    assert is_missing(copy.audit("--since", format_utc_timestamp(later - 60), status=1)[1], clinic.refusal)
+    assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
+    assert "Verify the newer report" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
+    copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL_FILTER}")
+    assert is_reported_missing(
+        copy.audit("--since", format_utc_timestamp(later - 60), status=1)[1], clinic.refusal
+    )
 
 
-def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(clinic: Clinic, place: Path) -> None:
+def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(
+    clinic: StoppedClinic, place: Path
+) -> None:
     copy = clinic.copy(place)
-    comity("key", "renew", "--home", copy.home.path)
+    run_comity("key", "renew", "--home", copy.home.path)
     copy.run()
     folder, said = copy.audit()
     assert len(said["log"]["logs"]) == 2
-    assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
-    assert is_missing(
+    assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
+    assert is_reported_missing(
         copy.copy(place, "DELETE FROM logs WHERE first = 0").audit(status=1)[1], "that log is missing"
     )
-    assert is_missing(
-        copy.copy(place, f"{REMOVE} {UNSIGN} UPDATE logs SET first = max(first - 1, 0)").audit(status=1)[1],
+    assert is_reported_missing(
+        copy.copy(
+            place, f"{REMOVE_REFUSAL_SQL} {DELETE_CHECKPOINTS_SQL} UPDATE logs SET first = max(first - 1, 0)"
+        ).audit(status=1)[1],
         "does not match the predecessor",
     )
 
 
 def test_a_pruning_covers_its_own_records_and_no_change_of_control(
-    clinic: Clinic, place: Path, monkeypatch
+    clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
     whole = clinic.copy(place)
-    comity("observe", "start", "plain/a", "--home", whole.home.path)
+    run_comity("observe", "start", "plain/a", "--home", whole.home.path)
     mode = (
         f"row IN (SELECT row FROM subjects WHERE subject = x'{compute_control_subject('audit_mode').hex()}')"
     )
@@ -250,35 +276,42 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
     since = ("--since", format_utc_timestamp(later - 60))
-    assert is_missing(
+    assert is_reported_missing(
         pruned.copy(place, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
         "More records",
     )
     # A pruned record is put back, so that the count is right again.
-    back = f"ATTACH '{whole.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE {REFUSAL}"
+    back = (
+        f"ATTACH '{whole.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE"
+        f" {REFUSAL_FILTER}"
+    )
     swapped = pruned.copy(place, f"DELETE FROM records WHERE {mode}; {back}")
-    assert is_missing(swapped.audit(*since, status=1)[1], "may describe governance changes")
+    assert is_reported_missing(swapped.audit(*since, status=1)[1], "may describe governance changes")
 
 
-def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: Clinic, place: Path) -> None:
+def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: StoppedClinic, place: Path) -> None:
     copy, key = clinic.copy(place), clinic.home.path / "keys/organization.pem"
-    comity("node", "backup", place / "backup", "--home", copy.home.path)
-    comity("observe", "start", "plain/a", "--home", copy.home.path)
+    run_comity("node", "backup", place / "backup", "--home", copy.home.path)
+    run_comity("observe", "start", "plain/a", "--home", copy.home.path)
     earlier, _ = copy.audit()
     shutil.rmtree(copy.home.path)
-    comity("node", "restore", place / "backup", copy.home.path, "--organization-key", key)
+    run_comity("node", "restore", place / "backup", copy.home.path, "--organization-key", key)
     copy.run()
     folder, said = copy.audit()
     assert "restore" in [each["what"] for each in said["timeline"]]
-    after = comity("verify", folder, "--after", earlier, "--json", status=1).json
-    assert (after["continues"], is_missing(after, "A signed restore record explains")) == (False, True)
+    after = run_comity("verify", folder, "--after", earlier, "--json", status=1).json
+    assert (after["continues"], is_reported_missing(after, "A signed restore record explains")) == (
+        False,
+        True,
+    )
 
 
-def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Path) -> None:
-    copy, fork = clinic.copy(place), clinic.copy(place, REMOVE + UNSIGN)
+def test_a_proof_of_two_histories_stands_in_the_report(clinic: StoppedClinic, place: Path) -> None:
+    copy, fork = clinic.copy(place), clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     fork.run()
     notes = [
-        sql(each.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0] for each in (copy, fork)
+        execute_sql(each.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
+        for each in (copy, fork)
     ]
     with open_stopped_node(copy.home) as cores:
         core = cores[copy.home]
@@ -297,18 +330,20 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
     assert any("two conflicting histories" in each for each in log["exceptions"])
 
 
-def test_a_store_of_an_earlier_release_has_no_log(clinic: Clinic, place: Path) -> None:
-    assert is_missing(clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing")
+def test_a_store_of_an_earlier_release_has_no_log(clinic: StoppedClinic, place: Path) -> None:
+    assert is_reported_missing(
+        clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing"
+    )
     copy = clinic.copy(place)
-    make_older(copy.home.store, 5)
+    downgrade_store(copy.home.store, 5)
     folder, said = copy.audit()
     assert (said["rows"], said["enforced"], said["log"]["logs"]) == (3, False, [])
-    assert "has no log" in comity("verify", folder).output
-    assert "has no log" in comity("verify", clinic.first, "--after", folder, status=2).errors
+    assert "has no log" in run_comity("verify", folder).output
+    assert "has no log" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
 
 
 def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
-    clinic: Clinic, place: Path, monkeypatch
+    clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
     last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
     monkeypatch.setattr(report_context, "now", lambda: later)
@@ -317,6 +352,6 @@ def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
     assert not copy.audit()[1]["enforced"]
 
 
-def test_a_period_before_the_log_is_not_green(clinic: Clinic, place: Path) -> None:
+def test_a_period_before_the_log_is_not_green(clinic: StoppedClinic, place: Path) -> None:
     _, said = clinic.copy(place).audit("--until", "2020-01-01")
     assert [each for each in said["log"]["exceptions"] if "after the end of the reporting period" in each]

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from api_calls import make
-from audited import month
+from api_calls import materialize_output
+from audit_scenario import run_audit_scenario
 from comity.attestation.logs.notes import (
     SignedNote,
     from_base64,
@@ -31,9 +31,9 @@ from comity.attestation.logs.tree import (
 )
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
-from houses import card_of
-from machine_tools import TOOL_S, cannot, tool
-from made_logs import flipped, rfc_root, wrong_proofs
+from in_process_nodes import read_node_card
+from merkle_reference import build_corrupted_proofs, compute_rfc_root, flip_bit
+from system_tools import TOOL_TIMEOUT_S, require_tool, skip_or_fail_in_ci
 
 pytestmark = pytest.mark.slow
 GOPATH = Path("/usr/share/gocode")
@@ -42,15 +42,20 @@ GOPATH = Path("/usr/share/gocode")
 @pytest.fixture
 def go(tmp_path):
     """Runs the verifier over some cases. It is built without a network."""
-    words = [tool("go", "golang-go"), "run", Path(__file__).with_name("verifier.go")]
+    words = [require_tool("go", "golang-go"), "run", Path(__file__).with_name("verifier.go")]
     if not (GOPATH / "src/golang.org/x/mod/sumdb").is_dir():
-        cannot("Go's x/mod is not on this machine: apt-get install golang-golang-x-mod-dev")
+        skip_or_fail_in_ci("Go's x/mod is not on this machine: apt-get install golang-golang-x-mod-dev")
     settings = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(tmp_path), "GOFLAGS": ""}
 
     def answers(cases):
         given = msgspec.json.encode(cases)
         ran = subprocess.run(
-            words, input=given, env=os.environ | settings, capture_output=True, timeout=TOOL_S, check=False
+            words,
+            input=given,
+            env=os.environ | settings,
+            capture_output=True,
+            timeout=TOOL_TIMEOUT_S,
+            check=False,
         )
         assert ran.returncode == 0, ran.stderr.decode()
         return json.loads(ran.stdout)
@@ -61,12 +66,12 @@ def go(tmp_path):
 @pytest.fixture
 async def log(go, place):
     """The files of a real report, with every proof that the node's store gives under its checkpoint."""
-    async with month(place, busy=False) as made:
-        await make(made.north, await made.ask("one", "patients"), b"a\n")
-        report, _ = await made.audit()
-    ids, card = (report / "log/1.ids").read_bytes(), card_of(made.north.home)
+    async with run_audit_scenario(place, busy=False) as made:
+        await materialize_output(made.north, await made.submit_named_step("one", "patients"), b"a\n")
+        report, _ = await made.generate_report()
+    ids, card = (report / "log/1.ids").read_bytes(), read_node_card(made.north.home)
     witnesses = json.loads((report / "statement.json").read_bytes())["log"]["witnesses"]
-    assert [parse_verifier(each).key for each in witnesses] == [card_of(made.south.home).node_key]
+    assert [parse_verifier(each).key for each in witnesses] == [read_node_card(made.south.home).node_key]
     with closing(Store(made.north.home.store)) as store:
         size, hash_of = len(ids) // 32, LogTree(store, 0).compute_root
         return {
@@ -82,17 +87,17 @@ async def log(go, place):
 def forgeries(log):
     """Changes of a case, each with the problem that the verifier has to name."""
     note, leaves = parse_note(log["note"].encode()), log["leaves"]
-    shorter = replace(parse_checkpoint(note), size=len(leaves) - 1, root=rfc_root(leaves[:-1]))
+    shorter = replace(parse_checkpoint(note), size=len(leaves) - 1, root=compute_rfc_root(leaves[:-1]))
     notes = [SignedNote(str(shorter), note.lines)]
     for at, line in enumerate(note.lines):
         # The eighth byte of a cosignature is the last one of its time.
-        others = ((), (replace(line, signature=flipped(line.signature, 7)),))
+        others = ((), (replace(line, signature=flip_bit(line.signature, 7)),))
         notes += (SignedNote(note.text, (*note.lines[:at], *each, *note.lines[at + 1 :])) for each in others)
     yield from (("signature", {"note": each.to_bytes().decode()}) for each in notes)
-    for other in (leaves[:-1], leaves[1:], leaves[::-1], [flipped(leaves[0]), *leaves[1:]]):
+    for other in (leaves[:-1], leaves[1:], leaves[::-1], [flip_bit(leaves[0]), *leaves[1:]]):
         yield "root", {"leaves": other}
     for kind in ("inclusion", "consistency"):
-        yield from ((kind, {kind: {3: each}}) for each in wrong_proofs(log[kind][3]))
+        yield from ((kind, {kind: {3: each}}) for each in build_corrupted_proofs(log[kind][3]))
 
 
 async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
@@ -109,4 +114,6 @@ async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
     for index, leaf in enumerate(leaves):
         path, proof = own["Inclusion"][str(index)], own["Consistency"][str(index + 1)]
         assert is_included(hash_leaf(leaf), index, size, [*map(from_base64, path)], root)
-        assert is_consistent(index + 1, size, [*map(from_base64, proof)], rfc_root(leaves[: index + 1]), root)
+        assert is_consistent(
+            index + 1, size, [*map(from_base64, proof)], compute_rfc_root(leaves[: index + 1]), root
+        )

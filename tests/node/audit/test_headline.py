@@ -17,11 +17,19 @@ from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.offline_signing import open_stopped_node, prune_stopped_node
 from comity.node.store.scan import StoreScan
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from command_line import comity
-from older_stores import sql
-from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
-from studies import AT_HOME, EAST, IN_STUDY, INSTITUTE, NORTH, eventually, studies
-from world import SOUTH
+from command_line import run_comity
+from memory_coalition import SOUTH
+from older_stores import execute_sql
+from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, TRUNCATE_LOG_SQL, StoppedClinic
+from study_coalitions import (
+    EAST,
+    HOME_POLICY,
+    INSTITUTE,
+    NORTH,
+    STUDY_POLICY,
+    run_study_harness,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +37,7 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 
 def unmet(folder, *words):
-    result = comity("verify", folder, *ALL, "--json", *words, status=None)
+    result = run_comity("verify", folder, *ALL, "--json", *words, status=None)
     assert result.status == bool(result.json["unmet"])
     return result.json["unmet"]
 
@@ -37,23 +45,24 @@ def unmet(folder, *words):
 def test_a_witnessed_report_is_green_also_as_a_zip_file(clinic, place):
     archive = shutil.make_archive(str(place / "report"), "zip", clinic.first.parent, clinic.first.name)
     assert unmet(clinic.first) == unmet(archive, "--after", archive) == []
-    assert not comity("verify", archive, "--json").json["roots_pinned"]
+    assert not run_comity("verify", archive, "--json").json["roots_pinned"]
     assert '<p class="verdict">' in (clinic.first / "report.html").read_text()
     assert (
-        "enforced, whole, witnessed" in comity("verify", archive, "--require", "whole,green", status=2).errors
+        "enforced, whole, witnessed"
+        in run_comity("verify", archive, "--require", "whole,green", status=2).errors
     )
-    comity(
+    run_comity(
         "verify", clinic.first / "statement.bundle", "--roots", clinic.first / "roots.toml", *ALL, status=2
     )
 
 
 def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], AT_HOME)
+        here.create_coalition("home", [north], HOME_POLICY)
         north.make("secret_patients_2")
         north.stop()
-        alone = Clinic(NodeDirectory(north.home), here.place, None, "")
+        alone = StoppedClinic(NodeDirectory(north.home), here.place, None, "")
         for is_cosigned in (False, True):
             folder, report = alone.audit()
             page = (folder / "report.html").read_text()
@@ -64,16 +73,16 @@ def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it
             )
             assert report["log"]["unwitnessed"] == report["log"]["logs"][0]["size"]
             assert ("unconfirmed key" in page, 'class="verdict open"' in page) == (is_cosigned, False)
-            alone.cosigned(int(time.time()) + 25)
-        assert unmet(folder, "--witness", OUTSIDE) == []
+            alone.add_cosignature(int(time.time()) + 25)
+        assert unmet(folder, "--witness", EXTERNAL_WITNESS) == []
         north.comity("observe", "start", "secret_patients_2")
         assert unmet(alone.audit()[0]) == ["enforced", "witnessed"]
 
 
 def test_a_pruning_leaves_the_rules_enforced():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], AT_HOME)
+        here.create_coalition("home", [north], HOME_POLICY)
         for _ in range(4):
             north.make("secret_patients_2")
         north.stop()
@@ -87,22 +96,25 @@ def first_note(clinic):
     return (clinic.first.with_name("report-1") / "log/1.checkpoint").read_bytes()
 
 
-@pytest.mark.parametrize("script", ["", CUT], ids=["kept", "cut off"])
+@pytest.mark.parametrize("script", ["", TRUNCATE_LOG_SQL], ids=["kept", "cut off"])
 def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, script):
-    copy, origin = clinic.copy(place, script + UNSIGN), clinic.summary["log"]["logs"][0]["origin"]
-    sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
+    copy, origin = (
+        clinic.copy(place, script + DELETE_CHECKPOINTS_SQL),
+        clinic.summary["log"]["logs"][0]["origin"],
+    )
+    execute_sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
     monkeypatch.setattr(
         report_context, "request_checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
     )
     folder, report = copy.audit()
     assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
-    assert "Witnesses confirm the history: no, only up to" in comity("verify", folder).output
+    assert "Witnesses confirm the history: no, only up to" in run_comity("verify", folder).output
 
 
 def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic, place):
-    copy = clinic.copy(place, UNSIGN)
-    copy.cosigned(int(time.time()) + 25, first_note(clinic))
-    assert unmet(copy.audit()[0], "--witness", OUTSIDE) == ["witnessed"]
+    copy = clinic.copy(place, DELETE_CHECKPOINTS_SQL)
+    copy.add_cosignature(int(time.time()) + 25, first_note(clinic))
+    assert unmet(copy.audit()[0], "--witness", EXTERNAL_WITNESS) == ["witnessed"]
 
 
 def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, monkeypatch):
@@ -118,7 +130,9 @@ def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, m
     )
     dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
     forged = SignedNote(note.text, note.lines[:1]).with_signatures(dated).to_bytes()
-    sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged)
+    execute_sql(
+        copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged
+    )
     monkeypatch.setattr(LogWriter, "_compute_header_range", lambda *_: (log["size"], log["size"]))
     monkeypatch.setattr(StoreScan, "iter_report_candidates", lambda _: ())
     folder, report = copy.audit(*period)
@@ -126,12 +140,12 @@ def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, m
 
 
 def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
-    with studies() as here:
+    with run_study_harness() as here:
         north, institute, east = map(here.member, (NORTH, INSTITUTE, EAST))
-        here.found("study", [north, institute, east], IN_STUDY)
+        here.create_coalition("study", [north, institute, east], STUDY_POLICY)
         east.stop()
         stopped = int(time.time())
-        eventually(lambda: int(time.time()) > stopped)
+        wait_until_truthy(lambda: int(time.time()) > stopped)
         headline = north.comity("audit", "--out", here.place / "report")["headline"]
         assert (headline["witnessed"], headline["tone"]) == (True, "warning")
         assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]
@@ -140,7 +154,7 @@ def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
 def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, monkeypatch):
     home, counts = clinic.copy(place).home, []
     for day, word in ((1, "start"), (2, "end")):
-        comity("observe", word, "plain/a", "--home", home.path)
+        run_comity("observe", word, "plain/a", "--home", home.path)
         with open_stopped_node(home) as cores, monkeypatch.context() as patched:
             core = cores[home]
             sync_audit_mode(core)
@@ -153,12 +167,12 @@ def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, mo
 
 def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
-    copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {UNSIGN}")
+    copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {DELETE_CHECKPOINTS_SQL}")
     copy.run()
     monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add_finding", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
-    assert "are missing from this log" in comity("verify", folder, "--require", "whole", status=1).output
+    assert "are missing from this log" in run_comity("verify", folder, "--require", "whole", status=1).output
 
 
 def test_an_added_page_fails_a_requirement_and_a_file_managers_note_does_not(clinic, place):

@@ -18,8 +18,15 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from agents import POLICY, RULES
-from api_calls import make, solo, step, submit
-from audited import REASON, month, remove, rows_of, run, signed_again
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
+from audit_scenario import (
+    MALICIOUS_REASON,
+    delete_records,
+    read_decision_rows,
+    run_audit_scenario,
+    run_cli,
+    tamper_and_resign_report,
+)
 from comity.node.audit import bundling, report_context
 from comity.node.audit.csv_escaping import format_csv_line
 from comity.node.audit.rows import OUTCOMES, ReportRow
@@ -29,21 +36,21 @@ from comity.node.core import peer_requests
 from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.offline_signing import prune_stopped_node
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from command_line import comity
-from houses import short_folder
-from studies import studies
-from world import NORTH, SOUTH, policy_body
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from study_coalitions import run_study_harness
 
 pytestmark = pytest.mark.slow_file
 
 
 def brief(folder: Path) -> list[tuple[str, str]]:
-    return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in rows_of(folder))
+    return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in read_decision_rows(folder))
 
 
 async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path, monkeypatch) -> None:
-    async with month(place) as m:
-        folder, said = await m.audit()
+    async with run_audit_scenario(place) as m:
+        folder, said = await m.generate_report()
         assert (said["complete"], said["rows_unproved"], list(said["votes"])) == (True, 0, [SOUTH])
         assert brief(folder) == [
             ("forbidden/x", "refuse"),
@@ -61,7 +68,7 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
             ("released", "copy_approved"),
             ("released", "restrict"),
         ]
-        rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in rows_of(folder)}
+        rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in read_decision_rows(folder)}
         part = rows["released", "restrict"]
         assert part["columns_withheld"] == ["inst", "age", "meal_cal"]
         assert (part["inputs"], part["input_classes"]) == ([f"{NORTH}/patients"], ["health"])
@@ -73,20 +80,20 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
         assert rows["released", "copied"]["recipient"] == SOUTH
         assert rows["released", "copied"]["classes_left"] == ["released"]
         assert all(rows[key]["own_word"] for key in (("pooled", "defer"), ("released", "copied")))
-        assert sum(bool(row["taken_back"]) for row in rows_of(folder)) == 1
+        assert sum(bool(row["taken_back"]) for row in read_decision_rows(folder)) == 1
         assert '@id("dpo")' in "".join(each.read_text() for each in folder.glob("policies/*.cedar"))
         # The partner lacks the ancestors of what it read, and fetches them.
-        theirs, said = await m.audit("--asset", "plain/theirs", at=m.south)
+        theirs, said = await m.generate_report("--asset", "plain/theirs", at=m.south)
         assert (said["rows"], said["rows_unproved"]) == (1, 0)
         later = report_context.now() + 8 * 86_400
         monkeypatch.setattr(report_context, "now", lambda: later)
-        expired, _ = await m.audit("--outcome", "expired")
-        assert [row["record"] for row in rows_of(expired)] == [m.intents["waiting"]]
+        expired, _ = await m.generate_report("--outcome", "expired")
+        assert [row["record"] for row in read_decision_rows(expired)] == [m.intents["waiting"]]
     roots = shutil.copy(m.south.home.roots, place / "known.toml")
     for house in (m.north, m.south):
         shutil.rmtree(house.home.path)
     for report_folder, count in ((folder, 14), (theirs, 1), (expired, 1)):
-        checked = comity("verify", report_folder, "--roots", roots, "--json").json
+        checked = run_comity("verify", report_folder, "--roots", roots, "--json").json
         assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
         assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
     # An auditor installs no extra.
@@ -103,14 +110,14 @@ def stopped_month():
     """Stopped nodes, and two reports that one made while it ran. Such a report waits for the end of its second."""
 
     async def work(place):
-        async with month(place) as m:
-            usual, _ = await m.audit()
-            named, _ = await m.audit("--names", "--template", "hipaa")
+        async with run_audit_scenario(place) as m:
+            usual, _ = await m.generate_report()
+            named, _ = await m.generate_report("--names", "--template", "hipaa")
             for house in (m.north, m.south):
-                await house.end()
+                await house.shut_down()
         return m, usual, named
 
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         with capture_logs():
             made = trio.run(work, place)
         yield made
@@ -139,13 +146,13 @@ async def test_conditions_names_and_templates(stopped_month, place: Path) -> Non
         (("--agent", "agent/a1"), []),
         (("--until", "2020-01-31"), []),
     ):
-        folder, _ = await m.audit(*words)
+        folder, _ = await m.generate_report(*words)
         assert brief(folder) == expected, words
-        comity("verify", folder)
-    unnamed, _ = await m.audit("--no-bundles")
+        run_comity("verify", folder)
+    unnamed, _ = await m.generate_report("--no-bundles")
     # Bare letters would also match the Base64 of keys and signatures.
     assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
-    assert comity("verify", unnamed, "--json").json["rows_unproved"] == 14
+    assert run_comity("verify", unnamed, "--json").json["rows_unproved"] == 14
     page = (named / "report.html").read_text()
     assert "person/anna" in page
     assert "&lt;script&gt;no" in page
@@ -153,11 +160,15 @@ async def test_conditions_names_and_templates(stopped_month, place: Path) -> Non
     assert load_templates()["hipaa"].demands[0].at in page
     assert "The table does not cover 164.528(a)(3)" in page
     with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
-        assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
-    assert comity("verify", named, "--json").json["reworded"] == []
-    mistyped = await run(m.north, "audit", "--class", "helth", "--out", place / "typo")
+        assert (
+            sum(MALICIOUS_REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
+        )
+    assert run_comity("verify", named, "--json").json["reworded"] == []
+    mistyped = await run_cli(m.north, "audit", "--class", "helth", "--out", place / "typo")
     assert re.search(r"--class helth .*: health", mistyped.errors)
-    mistyped = await run(m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip")
+    mistyped = await run_cli(
+        m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip"
+    )
     assert f": {NORTH}/patients" in mistyped.errors
     assert f": {NORTH}/person/anna" in mistyped.errors
     for words in (
@@ -167,8 +178,8 @@ async def test_conditions_names_and_templates(stopped_month, place: Path) -> Non
         ("--since", "2999-01-01"),
         ("--since", "May"),
     ):
-        await run(m.north, "audit", *words, "--out", place / "none", status=2)
-    assert "already exists" in (await run(m.north, "audit", "--out", named, status=2)).errors
+        await run_cli(m.north, "audit", *words, "--out", place / "none", status=2)
+    assert "already exists" in (await run_cli(m.north, "audit", "--out", named, status=2)).errors
     assert not list(await trio.Path(place).glob("*none*"))
 
 
@@ -176,13 +187,15 @@ async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path)
     classed = AssetRule(
         "*/patients", "health", (ColumnClass("age", "quasi_identifier"), ColumnClass("time", "plain"))
     )
-    policy = policy_body(assets=(classed, AssetRule("*/**", "plain")))
-    async with solo(place, policy=policy) as house:
-        await make(house, await submit(house, step("patients", purpose="care")), b"x")
-        await submit(house, step("copy", "patients", purpose="survival_study"))
-        await run(house, "audit", "--outcome", "restrict", "--out", place / "report")
-    assert [row["columns_withheld"] for row in rows_of(place / "report")] == [["age"]]
-    comity("verify", place / "report")
+    policy = build_policy_body(assets=(classed, AssetRule("*/**", "plain")))
+    async with run_solo_node(place, policy=policy) as house:
+        await materialize_output(
+            house, await submit_step(house, build_step_request("patients", purpose="care")), b"x"
+        )
+        await submit_step(house, build_step_request("copy", "patients", purpose="survival_study"))
+        await run_cli(house, "audit", "--outcome", "restrict", "--out", place / "report")
+    assert [row["columns_withheld"] for row in read_decision_rows(place / "report")] == [["age"]]
+    run_comity("verify", place / "report")
 
 
 def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month) -> None:
@@ -190,7 +203,7 @@ def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month)
     for path in sorted(folder.rglob("*.*")):
         data = path.read_bytes()
         path.write_bytes(data[: len(data) // 2] + b"0" + data[len(data) // 2 :])
-        assert comity("verify", folder, status=None).status, path
+        assert run_comity("verify", folder, status=None).status, path
         path.write_bytes(data)
     (rules,) = folder.glob("policies/*.cedar")
     lines = (folder / "decisions.jsonl").read_text().splitlines(keepends=True)
@@ -211,35 +224,42 @@ def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month)
         ("statement.json", '"coalition": "', '"coalition": "other ', "`coalition` in"),
         ("statement.json", '   "policies/policy-', '   "policies/policy-0', "`epochs` in"),
     ):
-        assert message in comity("verify", signed_again(folder, m.north, name, old, new), status=1).errors
+        assert (
+            message
+            in run_comity(
+                "verify", tamper_and_resign_report(folder, m.north, name, old, new), status=1
+            ).errors
+        )
     (folder / "added.html").write_text("All is well.")
-    assert comity("verify", folder, "--json").json["unlisted"] == ["added.html"]
+    assert run_comity("verify", folder, "--json").json["unlisted"] == ["added.html"]
     assert (
         "lists added.html"
-        in comity("verify", signed_again(folder, m.north, "added.html", "", ""), status=1).errors
+        in run_comity(
+            "verify", tamper_and_resign_report(folder, m.north, "added.html", "", ""), status=1
+        ).errors
     )
 
 
 async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
     monkeypatch.setattr(peer_requests, "REPORTED_VOTES_MAX", 2)
-    async with month(place, busy=False) as m:
+    async with run_audit_scenario(place, busy=False) as m:
         for name in "abcde":
-            await make(m.north, await m.ask(name, f"plain/{name}"), b"x")
-        assert (await m.audit())[1]["votes"] == {SOUTH: 5}
+            await materialize_output(m.north, await m.submit_named_step(name, f"plain/{name}"), b"x")
+        assert (await m.generate_report())[1]["votes"] == {SOUTH: 5}
         rows = "(SELECT row FROM records WHERE id = ?)"
         # The newest records leave no gap.
-        remove(m.north, f"row >= {rows} AND log = 'execution'", bytes.fromhex(m.intents["e"]))
-        folder, said = await m.audit(status=1)
+        delete_records(m.north, f"row >= {rows} AND log = 'execution'", bytes.fromhex(m.intents["e"]))
+        folder, said = await m.generate_report(status=1)
         (finding,) = (each for each in said["missing"] if "Voted on" in each)
         assert f"intent {m.intents['e']} " in finding
         assert f"{NORTH} requested permission to materialize {NORTH}/plain/e" in finding
         assert f"(purpose: survival_study). Voted on by {SOUTH}" in finding
         assert finding in (folder / "report.html").read_text()
-        assert comity("verify", folder, "--json", status=1).json["missing"] == said["missing"]
+        assert run_comity("verify", folder, "--json", status=1).json["missing"] == said["missing"]
         about = "row IN (SELECT row FROM subjects WHERE subject = ?)"
-        remove(m.north, f"kind = 'permit' AND {about}", bytes.fromhex(m.intents["b"]))
-        await m.south.end()
-        _, said = await m.audit(status=1)
+        delete_records(m.north, f"kind = 'permit' AND {about}", bytes.fromhex(m.intents["b"]))
+        await m.south.shut_down()
+        _, said = await m.generate_report(status=1)
         (finding,) = (each for each in said["missing"] if "that this node signed" in each)
         assert f"(intent {m.intents['b'][:16]}, {NORTH}/plain/b)" in finding
         assert list(said["unasked"]) == [SOUTH]
@@ -247,47 +267,49 @@ async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -
 
 @pytest.mark.quick
 async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path) -> None:
-    async with month(place, busy=False) as m:
+    async with run_audit_scenario(place, busy=False) as m:
         for number in range(5):
-            await make(m.north, await m.ask(f"run-{number}", "plain/a"), b"x")
-        await m.north.end()
+            await materialize_output(m.north, await m.submit_named_step(f"run-{number}", "plain/a"), b"x")
+        await m.north.shut_down()
     with open_store(m.north.home.store) as store:
         prune_stopped_node(m.north.home, store, plan_pruning(store, int(time.time()) + 1))
-    folder, said = await m.audit()
+    folder, said = await m.generate_report()
     assert (said["missing"], said["rows"]) == ([], 2)
     assert "`comity node prune` removed records" in (folder / "report.html").read_text()
     shutil.copy(m.north.home.store, place / "copy").replace(m.north.home.store)
     with open_store(m.north.home.store):
-        _, said = await m.audit()
+        _, said = await m.generate_report()
     (note,) = said["restore_notes"]
     assert note in said["uncovered"]
 
 
 async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path, monkeypatch) -> None:
-    async with month(place, busy=False) as m:
+    async with run_audit_scenario(place, busy=False) as m:
         for number in range(8):
-            await make(m.north, await m.ask(f"run-{number}", "plain/a", *["plain/a"][:number]), b"x")
-        await make(m.north, await m.ask("apart", "plain/b"), b"x")
+            await materialize_output(
+                m.north, await m.submit_named_step(f"run-{number}", "plain/a", *["plain/a"][:number]), b"x"
+            )
+        await materialize_output(m.north, await m.submit_named_step("apart", "plain/b"), b"x")
     monkeypatch.setattr(bundling, "BUNDLE_TARGETS_MAX", 3)
-    folder, _ = await m.audit()
+    folder, _ = await m.generate_report()
     assert len(list(folder.glob("bundles/*"))) == 7
-    assert comity("verify", folder, "--json").json["rows_unproved"] == 0
+    assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
     monkeypatch.setattr(bundling, "BUNDLE_RECORDS_MAX", 70)
-    folder, said = await m.audit()
-    assert 0 < said["rows_unproved"] == comity("verify", folder, "--json").json["rows_unproved"] < 8
+    folder, said = await m.generate_report()
+    assert 0 < said["rows_unproved"] == run_comity("verify", folder, "--json").json["rows_unproved"] < 8
     monkeypatch.undo()
-    remove(
+    delete_records(
         m.north,
         "kind = 'ask' AND row IN (SELECT row FROM subjects WHERE subject = ?)",
         bytes.fromhex(m.intents["run-5"]),
     )
-    folder, _ = await m.audit(status=1)
-    assert sorted(row["run"] for row in rows_of(folder) if "has no bundle" in row["own_word"]) == [
+    folder, _ = await m.generate_report(status=1)
+    assert sorted(row["run"] for row in read_decision_rows(folder) if "has no bundle" in row["own_word"]) == [
         "run-5",
         "run-6",
         "run-7",
     ]
-    assert comity("verify", folder, "--json", status=1).json["rows_unproved"] == 3
+    assert run_comity("verify", folder, "--json", status=1).json["rows_unproved"] == 3
 
 
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
@@ -322,9 +344,11 @@ def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> No
 
 
 def test_partitions_with_other_columns_are_counted_once() -> None:
-    with studies() as here:
+    with run_study_harness() as here:
         member = here.member("clinic.example")
-        here.found("own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };"))
+        here.create_coalition(
+            "own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };")
+        )
         outputs = [OutputSpec("patients", name, ["ward", name]) for name in "ab"]
         answer = member.step(outputs)
         for rows, output in enumerate(outputs, 1):
@@ -340,6 +364,9 @@ def test_partitions_with_other_columns_are_counted_once() -> None:
             )
         folder = member.home.with_name("report")
         member.comity("audit", "--out", folder)
-        counts = [(len(row["versions"]), row["rows_made"], row["rows_withheld"]) for row in rows_of(folder)]
+        counts = [
+            (len(row["versions"]), row["rows_made"], row["rows_withheld"])
+            for row in read_decision_rows(folder)
+        ]
         assert counts == [(1, 1, 10), (1, 2, 20)]
-        assert comity("verify", folder, "--json").json["rows_unproved"] == 0
+        assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0

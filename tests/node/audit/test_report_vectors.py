@@ -8,19 +8,19 @@ import pytest
 
 from comity.node.audit.unicode_escapes import escape_invisible_characters, escape_new_unicode_characters
 from comity.node.messages.escaping import escape_invisible, is_visible
-from report_vectors import OF_FORMS, result_of
+from report_vectors import VECTORS_BY_FORMAT, verify_vector
 
 
 @pytest.mark.parametrize(
     ("folder", "vector"),
     [
         pytest.param(folder, vector, id=f"{folder.name}: {vector['about']}")
-        for folder in OF_FORMS.values()
+        for folder in VECTORS_BY_FORMAT.values()
         for vector in json.loads((folder / "expected.json").read_text())
     ],
 )
 def test_a_vector_has_its_result(folder, vector):
-    assert result_of(folder, vector) == vector["result"]
+    assert verify_vector(folder, vector) == vector["result"]
 
 
 @pytest.mark.slow

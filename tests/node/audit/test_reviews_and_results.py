@@ -7,8 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import equip, make, step, submit, submit_record
-from audited import Month, rows_of, run, signed_again, until
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
+from audit_scenario import AuditScenario, poll_until, read_decision_rows, run_cli, tamper_and_resign_report
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.releases import (
     compute_release_subject,
@@ -23,12 +29,12 @@ from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Release
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES, build_review_parameters
 from comity.protocol.serialization.identifiers import sha256
-from command_line import comity
-from houses import found, hand_of, inhabited
-from world import NORTH, SOUTH, policy_body
+from command_line import run_comity
+from in_process_nodes import create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
 
 OFFICER = "data-protection-officer"
-POLICY = policy_body(releases=(Release("plain", (SOUTH,), (OFFICER,), True, ("each_version",)),))
+POLICY = build_policy_body(releases=(Release("plain", (SOUTH,), (OFFICER,), True, ("each_version",)),))
 SOURCES = SourceManifest([{"assets.py": sha256(b"code").hex()}], {"plain/a": [0]})
 DIGEST = SOURCES.compute_digests(["plain/a"])["plain/a"]
 
@@ -38,9 +44,9 @@ async def holder(house, place: Path, kind: str, name: str):
     create_key(key := place / f"{name}.pem")
     public = place / f"{name}.pub.json"
     wish = CredentialOptions(f"{kind}/{name}", kind, (OFFICER,), public, actions=("approve",), assets=("**",))
-    record, _ = sign_credential(hand_of(house.home), wish)
+    record, _ = sign_credential(create_signing_context(house.home), wish)
     await submit_record(house, record)
-    return hand_of(house.home).load_holder_identity(key, record)
+    return create_signing_context(house.home).load_holder_identity(key, record)
 
 
 @pytest.fixture(autouse=True)
@@ -50,10 +56,10 @@ def looks_without_rows(monkeypatch) -> None:
 
 
 async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, now = houses[NORTH], int(time.time())
-        month = Month(place, north, houses[SOUTH])
-        await equip(north)
+        month = AuditScenario(place, north, houses[SOUTH])
+        await publish_automation_credential(north)
         anna, ben = [await holder(north, place, "person", name) for name in ("anna", "ben")]
         forge = await holder(north, place, "automation", "ci")
 
@@ -72,14 +78,16 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
         review = await say(anna, "reviewed", f"spiffe://{NORTH}/person/cleo")
         versions = []
         for content in (b"declined", b"approved"):
-            await make(
+            await materialize_output(
                 north,
-                await submit(north, step("plain/a", run=content.decode(), sources=SOURCES)),
+                await submit_step(
+                    north, build_step_request("plain/a", run=content.decode(), sources=SOURCES)
+                ),
                 content,
                 copies=True,
             )
-            versions.append((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
-            await north.ask(
+            versions.append((await run_cli(north, "lineage", "show", "plain/a", "--json")).json["target"])
+            await north.call_api(
                 lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
             )
         declined, approved = map(bytes.fromhex, versions)
@@ -91,18 +99,20 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
         await submit_record(
             north, sign_version_release_approval(anna, approved, sha256(b"approved"), SOUTH, now + 3_600, now)
         )
-        await north.ask(
+        await north.call_api(
             lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
         )
         await submit_record(north, sign_record_revocation(anna, review, "withdrawn"))
-        named, _ = await month.audit("--names")
-        unnamed, _ = await month.audit("--no-bundles")
-        why = (await run(north, "why", "plain/a")).output
-        await run(north, "lineage", "export", "plain/a", "--out", place / "a.bundle")
-        forged = signed_again(named, north, "decisions.jsonl", '"reviewers":["', '"reviewers":["x')
+        named, _ = await month.generate_report("--names")
+        unnamed, _ = await month.generate_report("--no-bundles")
+        why = (await run_cli(north, "why", "plain/a")).output
+        await run_cli(north, "lineage", "export", "plain/a", "--out", place / "a.bundle")
+        forged = tamper_and_resign_report(
+            named, north, "decisions.jsonl", '"reviewers":["', '"reviewers":["x'
+        )
 
     person = f"{NORTH}/person/anna ({OFFICER})"
-    rows = {(row["outcome"], *row["versions"]): row for row in rows_of(named)}
+    rows = {(row["outcome"], *row["versions"]): row for row in read_decision_rows(named)}
     made = rows["execute", versions[1]]
     assert made["authors"] == [f"{NORTH}/person/ben", f"{NORTH}/person/cleo (according to a review)"]
     assert (made["reviewers"], made["forge_reviews"]) == ([person], [f"{NORTH}/automation/ci ({OFFICER})"])
@@ -116,22 +126,24 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert f"Code reviewed by {person}." in (named / "report.html").read_text()
     for name in (b"person/anna", b"person/ben", b"person/cleo", b"too small"):
         assert not any(name in each.read_bytes() for each in unnamed.rglob("*.*"))
-    checked = comity("verify", named, "--json").json
+    checked = run_comity("verify", named, "--json").json
     assert (checked["rows"], checked["rows_unproved"], checked["reworded"]) == (len(rows), 0, [])
-    assert "in these columns: reviewers" in comity("verify", forged, status=None).errors
-    said = comity("verify", place / "a.bundle", "--roots", north.home.roots).output
+    assert "in these columns: reviewers" in run_comity("verify", forged, status=None).errors
+    said = run_comity("verify", place / "a.bundle", "--roots", north.home.roots).output
     assert f"{NORTH}/plain/a: reviewed by spiffe://{NORTH}/person/anna" in why
     assert (f"reviewed by spiffe://{NORTH}/person/ben" in why, why.count("but no longer")) == (False, 1)
     assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
 
 
 async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, south, now = houses[NORTH], houses[SOUTH], int(time.time())
-        month = Month(place, north, south)
-        await equip(north)
-        await make(north, await submit(north, step("plain/a")), b"rows", copies=True)
-        version = bytes.fromhex((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
+        month = AuditScenario(place, north, south)
+        await publish_automation_credential(north)
+        await materialize_output(
+            north, await submit_step(north, build_step_request("plain/a")), b"rows", copies=True
+        )
+        version = bytes.fromhex((await run_cli(north, "lineage", "show", "plain/a", "--json")).json["target"])
         anna, sam = await holder(north, place, "person", "anna"), await holder(south, place, "person", "sam")
         said = []
         for house, who, claim, subject in (
@@ -145,9 +157,11 @@ async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path
             await submit_record(house, said[-1])
 
         async def has_arrived() -> bool:
-            return (await run(north, "record", "show", said[1].id.hex(), status=None)).status == 0
+            return (await run_cli(north, "record", "show", said[1].id.hex(), status=None)).status == 0
 
-        await until(has_arrived)
-        report, _ = await month.audit("--names")
-    assert {each.id.hex() for each in said} & {row["record"] for row in rows_of(report)} == {said[0].id.hex()}
-    assert comity("verify", report, "--json").json["rows_unproved"] == 0
+        await poll_until(has_arrived)
+        report, _ = await month.generate_report("--names")
+    assert {each.id.hex() for each in said} & {row["record"] for row in read_decision_rows(report)} == {
+        said[0].id.hex()
+    }
+    assert run_comity("verify", report, "--json").json["rows_unproved"] == 0

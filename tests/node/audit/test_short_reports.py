@@ -7,15 +7,15 @@ from random import Random
 import msgspec
 import pytest
 
-from audited import rows_of, sign_again
+from audit_scenario import read_decision_rows, resign_report
 from comity.attestation.logs.tree import IncrementalMerkleTree, iter_covering_subtrees
 from comity.node.audit.log_files import LogManifest
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from command_line import comity
-from houses import short_folder
-from stopped_clinic import REFUSAL, UNSIGN, is_missing
-from studies import AT_HOME, NORTH, NOTHING_PERSONAL, studies
-from two_days import two_days
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from stopped_clinic import DELETE_CHECKPOINTS_SQL, REFUSAL_FILTER, is_reported_missing
+from study_coalitions import HOME_POLICY, NORTH, NOTHING_PERSONAL, run_study_harness
+from two_day_reports import create_two_day_reports
 
 pytestmark = pytest.mark.xdist_group("short_reports")
 ALL = ("--require", "enforced,whole,witnessed")
@@ -23,7 +23,7 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 @pytest.fixture(scope="module")
 def days():
-    with short_folder() as place, two_days(place) as made:
+    with create_short_temp_dir() as place, create_two_day_reports(place) as made:
         yield made
 
 
@@ -45,29 +45,33 @@ def test_subtrees_give_the_root_of_their_leaves():
 
 def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
     short, whole = (
-        comity("verify", new, "--after", days.earlier, *ALL, "--json").json
+        run_comity("verify", new, "--after", days.earlier, *ALL, "--json").json
         for new in (days.short, days.whole)
     )
     assert (short["continues"], whole["continues"], short["timeline"]) == (True, True, whole["timeline"])
-    assert rows_of(days.short) == rows_of(days.whole)
-    assert sorted(row["outcome"] for row in rows_of(days.short)) == ["declined", "execute", "refuse"]
+    assert read_decision_rows(days.short) == read_decision_rows(days.whole)
+    assert sorted(row["outcome"] for row in read_decision_rows(days.short)) == [
+        "declined",
+        "execute",
+        "refuse",
+    ]
     assert (days.short / "log/1.ids").stat().st_size < (days.whole / "log/1.ids").stat().st_size / 4
     assert "This is a short report" in (days.short / "report.html").read_text()
     assert "contains every record ID" in (days.whole / "report.html").read_text()
-    assert "cannot compare" in comity("verify", days.short, "--after", days.first, status=2).errors
-    assert comity("verify", days.whole, "--after", days.short, "--json").json["continues"]
+    assert "cannot compare" in run_comity("verify", days.short, "--after", days.first, status=2).errors
+    assert run_comity("verify", days.whole, "--after", days.short, "--json").json["continues"]
 
 
 @pytest.mark.slow
 def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(days, place):
     copy = days.clinic.copy(place)
-    comity("observe", "start", "plain/a", "--home", copy.home.path)
-    comity("key", "renew", "--home", copy.home.path)
+    run_comity("observe", "start", "plain/a", "--home", copy.home.path)
+    run_comity("key", "renew", "--home", copy.home.path)
     copy.run()
     earlier = days.short
     for words in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
         folder, report = copy.audit("--after", earlier, *words)
-        assert comity("verify", folder, "--after", earlier, "--json").json["continues"]
+        assert run_comity("verify", folder, "--after", earlier, "--json").json["continues"]
         assert "Audit mode was turned on" in str(report["headline"]["reasons"]["enforced"])
         earlier = folder
 
@@ -76,28 +80,33 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
 @pytest.mark.parametrize(
     ("script", "words"),
     [
-        (f"DELETE FROM records WHERE {REFUSAL}", "is missing"),
+        (f"DELETE FROM records WHERE {REFUSAL_FILTER}", "is missing"),
         ("UPDATE records SET at = 5 WHERE log = 'execution'", "has no row for"),
-        (f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL})", "The log was modified"),
+        (
+            f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL_FILTER})",
+            "The log was modified",
+        ),
         ("UPDATE subtrees SET root = zeroblob(32)", "The log was modified"),
         ("DELETE FROM logs", "does not continue"),
     ],
 )
 def test_an_edit_of_the_store_is_a_finding(days, place, script, words):
-    assert is_missing(
+    assert is_reported_missing(
         days.clinic.copy(place, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
         words,
     )
 
 
 def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
-    script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {UNSIGN}"
+    script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {DELETE_CHECKPOINTS_SQL}"
     copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
     copy.run()
-    assert is_missing(copy.audit(*words, status=1)[1], "does not continue")
+    assert is_reported_missing(copy.audit(*words, status=1)[1], "does not continue")
     monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._iter_earlier_checkpoints", lambda *_: ())
     folder, _ = copy.audit(*words)
-    assert comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False
+    assert (
+        run_comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False
+    )
 
 
 def test_no_root_can_stand_for_records_of_the_period(days, place):
@@ -111,7 +120,7 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
     (folder / "log/1.ids").write_bytes(ids[:-32])
     assert (
         "missing record IDs for the range"
-        in comity("verify", sign_again(folder, days.clinic), status=1).errors
+        in run_comity("verify", resign_report(folder, days.clinic), status=1).errors
     )
 
 
@@ -138,24 +147,24 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
 
 @pytest.mark.slow
 def test_a_chain_keeps_its_fingerprint_lists_a_change_once_and_names_a_gap():
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], AT_HOME)
+        here.create_coalition("home", [north], HOME_POLICY)
         pin = ("--fingerprint", north.comity("coalition", "show")["fingerprint"], "--json")
-        here.change("home", [north], AT_HOME, NOTHING_PERSONAL)
+        here.change_policy("home", [north], HOME_POLICY, NOTHING_PERSONAL)
         north.comity("audit", "--out", here.place / "0")
         reports = []
         for number in (1, 2):
             north.make("secret_patients_2")
             after = ("--after", here.place / str(number - 1))
             north.comity("audit", *after, "--out", here.place / str(number))
-            reports.append(comity("verify", here.place / str(number), *after, *pin).json)
+            reports.append(run_comity("verify", here.place / str(number), *after, *pin).json)
         assert [(report["gap"], report["rows"]) for report in reports] == [(None, 1)] * 2
         assert (reports[0]["before"], reports[1]["timeline"]) == (reports[1]["since"], [])
         north.comity(
             "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", here.place / "late"
         )
-        assert comity("verify", here.place / "late", "--after", here.place / "0").output.startswith(
+        assert run_comity("verify", here.place / "late", "--after", here.place / "0").output.startswith(
             "Neither report"
         )
-        comity("verify", here.place / "2", "--fingerprint", "0" * 32, status=1)
+        run_comity("verify", here.place / "2", "--fingerprint", "0" * 32, status=1)

@@ -22,7 +22,7 @@ from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from world import NORTH, SOUTH, START, World
+from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
 
 ON, OFF = (
     AuditModeScope((f"{NORTH}/export",)).to_record_parameters()[0],
@@ -31,18 +31,18 @@ ON, OFF = (
 
 
 @pytest.fixture(scope="module")
-def world() -> World:
-    return World()
+def world() -> MemoryCoalition:
+    return MemoryCoalition()
 
 
-def control(world: World, at: int, claim: str, parameters: Any, by: Any = None) -> SignedRecord:
+def control(world: MemoryCoalition, at: int, claim: str, parameters: Any, by: Any = None) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim=claim, parameters=parameters)
     author, subject = by or world[NORTH].node, (compute_control_subject(claim),)
     return author.create_record("observation", body, START + at, subject=subject, outcome="observed")
 
 
 def timeline(
-    world: World, records: list[SignedRecord], since: int, before: int, *more: SignedRecord
+    world: MemoryCoalition, records: list[SignedRecord], since: int, before: int, *more: SignedRecord
 ) -> Timeline:
     def find(wanted: bytes) -> Any:
         held = world[NORTH].holdings.get(wanted)
@@ -81,13 +81,15 @@ def timeline(
         ),
     ],
 )
-def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, not_green: tuple) -> None:
+def test_the_seconds_that_are_not_green(
+    world: MemoryCoalition, said: list, green: tuple, not_green: tuple
+) -> None:
     records = [control(world, *each) for each in said]
     doubted = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).doubts)
     assert doubted == not_green
 
 
-def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> None:
+def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: MemoryCoalition) -> None:
     many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
     parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * LISTED_ITEMS_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
@@ -101,9 +103,9 @@ def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> Non
     assert found.doubts[-1].text == "Additional audit mode periods not listed here: 2."
 
 
-def test_only_records_that_count_are_events(world: World) -> None:
+def test_only_records_that_count_are_events(world: MemoryCoalition) -> None:
     north, south = world[NORTH], world[SOUTH]
-    world.tell(north.credential("operator/anna", kind="person"))
+    world.distribute_records(north.credential("operator/anna", kind="person"))
     person, intent = north.credentials["operator/anna"][0], north.intent()
     records = [
         world.genesis,
@@ -132,7 +134,7 @@ def test_only_records_that_count_are_events(world: World) -> None:
     assert "has not been turned off" in found.doubts[0].text
 
 
-def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> None:
+def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: MemoryCoalition) -> None:
     chain = [decode_stored_record(world.genesis.to_bytes())]
     first, second, *others = chain[0].body.members
     rekeyed = {"members": (replace(second, keys=first.keys), *others)}

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import msgspec
 
-from api_calls import make, step, submit
-from audited import CONTEXT, month, run
+from api_calls import build_step_request, materialize_output, submit_step
+from audit_scenario import CONTEXT, run_audit_scenario, run_cli
 from comity.node.audit.report_context import open_report_context
 from comity.node.audit.usage import UsageLine, UsageStatement, write_usage_lines
-from command_line import comity
-from houses import hand_of
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import create_signing_context
+from memory_coalition import NORTH, SOUTH
 
 
 def restated(folder: Path, house, change) -> Path:
@@ -26,7 +26,7 @@ def restated(folder: Path, house, change) -> Path:
     shutil.rmtree(other, ignore_errors=True)
     other.mkdir()
     write_usage_lines(other, lines)
-    with open_report_context(hand_of(house.home), names=False) as given:
+    with open_report_context(create_signing_context(house.home), names=False) as given:
         given.sign_report(
             other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=UsageStatement)
         )
@@ -38,22 +38,24 @@ def of_payer(line: UsageLine, version: str) -> None:
 
 
 async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> None:
-    async with month(place, busy=False) as m:
+    async with run_audit_scenario(place, busy=False) as m:
         for name, asset in (("1", "a"), ("2", "a"), ("3", "b")):
-            await make(m.north, await m.ask(name, f"plain/{asset}"), b"xy")
-        await m.ask("refused", "forbidden/x")
-        await make(
+            await materialize_output(m.north, await m.submit_named_step(name, f"plain/{asset}"), b"xy")
+        await m.submit_named_step("refused", "forbidden/x")
+        await materialize_output(
             m.south,
-            await submit(m.south, step("plain/c", f"{NORTH}/plain/b", purpose="care", context=CONTEXT)),
+            await submit_step(
+                m.south, build_step_request("plain/c", f"{NORTH}/plain/b", purpose="care", context=CONTEXT)
+            ),
             b"z",
         )
         folder = place / "usage"
-        said = (await run(m.north, "usage", "--since", "2020-01-01", "--out", folder, "--json")).json
+        said = (await run_cli(m.north, "usage", "--since", "2020-01-01", "--out", folder, "--json")).json
         counted = [(each["asset"], each["materializations"], each["size"]) for each in said["lines"]]
         # The partner's version may have arrived, too.
         assert counted[:2] == [(f"{NORTH}/plain/a", 2, 4), (f"{NORTH}/plain/b", 1, 2)]
-        assert comity("verify", folder, "--roots", m.south.home.roots, "--json").json["claim"] == "usage"
-        agreed = (await run(m.south, "usage", "--compare", folder, "--json")).json
+        assert run_comity("verify", folder, "--roots", m.south.home.roots, "--json").json["claim"] == "usage"
+        agreed = (await run_cli(m.south, "usage", "--compare", folder, "--json")).json
         assert (agreed["disputed"], agreed["materializations"]) == ([], sum(each[1] for each in counted))
         made_up = "ab" * 32
         for change, reason in (
@@ -69,7 +71,9 @@ async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> N
             (lambda lines: of_payer(lines["a"], made_up), "no record of writing"),
         ):
             other = restated(folder, m.north, change)
-            disputed = (await run(m.south, "usage", "--compare", other, "--json", status=1)).json["disputed"]
+            disputed = (await run_cli(m.south, "usage", "--compare", other, "--json", status=1)).json[
+                "disputed"
+            ]
             assert any(reason in why for each in disputed for why in each["records"].values()), disputed
         (folder / "usage.csv").write_text("less")
-        assert "was changed" in (await run(m.south, "usage", "--compare", folder, status=1)).errors
+        assert "was changed" in (await run_cli(m.south, "usage", "--compare", folder, status=1)).errors

@@ -19,8 +19,8 @@ from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.templates import load_templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
-from machine_tools import TOOL_S
-from report_vectors import OF_FORMS, ROOT, hash_file, list_phrases, list_wording
+from report_vectors import ROOT, VECTORS_BY_FORMAT, hash_file, list_phrases, list_wording
+from system_tools import TOOL_TIMEOUT_S
 
 FROZEN = (
     "Signed reports contain this wording, so changing it makes them fail verification. Undo the change, and put the new"
@@ -31,14 +31,14 @@ PHRASES_6_SHA256 = "1f7827fb9d43effce3e86c4ad515095a95ee0156fc9b186e3d2804387163
 
 
 def read_wording(form: int) -> list[str]:
-    return json.loads((OF_FORMS[form] / "wording.json").read_text())
+    return json.loads((VECTORS_BY_FORMAT[form] / "wording.json").read_text())
 
 
 def test_newest_format_has_vectors() -> None:
-    assert max(OF_FORMS) == CURRENT_FORMAT
+    assert max(VECTORS_BY_FORMAT) == CURRENT_FORMAT
 
 
-@pytest.mark.parametrize("form", [form for form in OF_FORMS if form >= 7])
+@pytest.mark.parametrize("form", [form for form in VECTORS_BY_FORMAT if form >= 7])
 def test_wording_matches_the_vectors(form: int) -> None:
     assert list_wording(form) == read_wording(form), FROZEN
 
@@ -66,7 +66,7 @@ def test_reports_verify_after_all_live_sentences_are_replaced() -> None:
         env=os.environ | {"PYTHONPATH": str(ROOT / "tests/support")},
         capture_output=True,
         text=True,
-        timeout=TOOL_S,
+        timeout=TOOL_TIMEOUT_S,
         check=False,
     )
     assert process.returncode == 0, process.stderr
@@ -96,7 +96,7 @@ def list_placeholders(template: str) -> set[str]:
 def test_every_phrase_exists_in_each_format_and_gets_its_values() -> None:
     uses = list(find_phrase_uses())
     assert len(uses) > 250
-    for form in OF_FORMS:
+    for form in VECTORS_BY_FORMAT:
         sections = load_wording(form).sections
         phrases = {
             f"{section}.{name}": text for section in sections for name, text in sections[section].items()

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from command_line import comity, commands
+from command_line import get_root_command, run_comity
 
 OPTIONS = [
     ("offer", "--least-group", "--min-group-size"),
@@ -27,7 +27,7 @@ OPTIONS = [
 
 
 def find_command(name):
-    command = commands()
+    command = get_root_command()
     for word in name.split():
         command = command.commands[word]
     return command
@@ -36,7 +36,7 @@ def find_command(name):
 @pytest.mark.parametrize(("name", "former", "current"), OPTIONS)
 def test_former_option_is_accepted_but_not_shown(name, former, current, monkeypatch):
     monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", 200)
-    shown = re.findall(r"--[a-z-]+", comity(*name.split(), "--help").output)
+    shown = re.findall(r"--[a-z-]+", run_comity(*name.split(), "--help").output)
     assert current in shown
     assert former not in shown
     spellings = [
@@ -50,7 +50,7 @@ def test_former_option_is_accepted_but_not_shown(name, former, current, monkeypa
     [("key", "take", "import"), ("lineage", "carry", "link"), ("coalition", "succeed", "create-successor")],
 )
 def test_former_command_is_accepted_but_not_listed(group, former, current):
-    listed = re.findall(r"^│ (\S+)", comity(group, "--help").output, re.MULTILINE)
+    listed = re.findall(r"^│ (\S+)", run_comity(group, "--help").output, re.MULTILINE)
     assert current in listed
     assert former not in listed
     old, new = (find_command(f"{group} {name}").callback for name in (former, current))

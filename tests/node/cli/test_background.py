@@ -12,8 +12,16 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.node.retention_rules import find_file_retention_rule
 from comity_process import PIPE, ComityProcess
-from command_line import comity
-from houses import draft, environment, hand_of, join, make_member, short_folder, sign
+from command_line import run_comity
+from in_process_nodes import (
+    build_clean_environment,
+    create_member,
+    create_short_temp_dir,
+    create_signing_context,
+    draft_test_coalition,
+    join_coalition,
+    sign_coalition_file,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -21,16 +29,16 @@ pytestmark = pytest.mark.slow
 def detach(home: NodeDirectory, *options: str, status: int = 0) -> tuple[str, str]:
     """`communicate` fails if the node holds a pipe of the command."""
     words = ["node", "start", "--detach", "--home", str(home.path), *options]
-    with ComityProcess(words, environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
+    with ComityProcess(words, build_clean_environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
         printed = process.communicate(timeout=60)
     assert process.returncode == status, printed
     return printed
 
 
 def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
-    with short_folder() as place:
-        home = make_member(place, "clinic.example")
-        join(sign(draft([home]), home), home)
+    with create_short_temp_dir() as place:
+        home = create_member(place, "clinic.example")
+        join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         stop = ("node", "stop", "--home", home.path, "--json")
         try:
             with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -39,12 +47,14 @@ def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
             assert str(port) in errors
             assert json.loads(output)["error"]["code"] == "config_wrong"
             assert " is ready: listening on " in detach(home)[0]
-            assert hand_of(home).create_reader_client().get_status()["member"] == "clinic.example"
+            assert (
+                create_signing_context(home).create_reader_client().get_status()["member"] == "clinic.example"
+            )
             pid = find_listening_pid(home.socket)
             assert pid
             assert os.getsid(pid) == pid
         finally:
-            stopped = comity(*stop).json["stopped"]
+            stopped = run_comity(*stop).json["stopped"]
         assert stopped
         assert not is_node_process_running(home.path)
         assert not home.socket.exists()
@@ -52,4 +62,4 @@ def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
         assert find_file_retention_rule("logs/node.log")
         # This process is no node, although it listens there.
         with socket.create_server(str(home.socket), family=socket.AF_UNIX):
-            assert not comity(*stop).json["stopped"]
+            assert not run_comity(*stop).json["stopped"]

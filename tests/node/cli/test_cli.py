@@ -27,11 +27,11 @@ from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import decode_record
-from command_line import Said, comity
-from houses import environment, found, hand_of
-from next_epochs import EAST, after_two_ballots
-from stories import Pooled
-from world import BOARD, FOUR, NORTH, SOUTH
+from command_line import CommandResult, run_comity
+from in_process_nodes import build_clean_environment, create_coalition, create_signing_context
+from lineage_scenarios import PooledScenario
+from memory_coalition import BOARD, FOUR_MEMBERS, NORTH, SOUTH
+from next_epochs import EAST, build_bundle_after_two_ballots
 
 PYTHON = [sys.executable, "-P"]
 
@@ -80,7 +80,7 @@ def test_a_command_is_in_a_module_of_its_name() -> None:
 @pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])
 def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None:
     """Help, an example that begins with the command, `--json`, and a sentence for every parameter."""
-    assert "Usage" in comity(*words, "--help").output
+    assert "Usage" in run_comity(*words, "--help").output
     assert f"[cyan]comity {' '.join(words)}" in command.epilog
     assert "Exit status" in command.epilog
     options = {option for parameter in command.params for option in parameter.opts}
@@ -127,7 +127,7 @@ heavy |= {"comity.node.client.step_schemas", "comity.protocol.bodies.governance"
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(
-        [*PYTHON, "-c", program], capture_output=True, text=True, check=True, env=environment()
+        [*PYTHON, "-c", program], capture_output=True, text=True, check=True, env=build_clean_environment()
     )
     assert "coalition" in done.stdout
     assert done.stderr.strip() == "[]"
@@ -135,7 +135,7 @@ print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 
 @pytest.mark.slow
 def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     program = (
         "import sys; sys.modules['trio'] = None; sys.modules['structlog'] = None;"
         " from comity.node.cli import main; sys.argv[0] = 'comity'; main()"
@@ -147,7 +147,7 @@ def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: P
             capture_output=True,
             text=True,
             check=False,
-            env=environment(),
+            env=build_clean_environment(),
         )
 
     done = run("node", "start", "--home", home.path)
@@ -165,8 +165,8 @@ def test_a_node_alone_waits_for_no_other_member() -> None:
 
 def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It comes with the extra `dagster`, which needs no compiler."""
-    alone = read_node_directory(found(place / "1", (NORTH,))[NORTH])
-    with_partner = read_node_directory(found(place / "2", (NORTH, SOUTH))[NORTH])
+    alone = read_node_directory(create_coalition(place / "1", (NORTH,))[NORTH])
+    with_partner = read_node_directory(create_coalition(place / "2", (NORTH, SOUTH))[NORTH])
     assert select_transport_factory(alone) is create_libp2p_transport
     monkeypatch.setitem(sys.modules, "libp2p", None)
     assert isinstance(select_transport_factory(alone)(alone, None), NullTransport)
@@ -177,7 +177,7 @@ def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPat
 
 
 def site(place: Path) -> tuple[str, ...]:
-    comity("policy", "template", place / "site")
+    run_comity("policy", "template", place / "site")
     return (
         *("--taxonomy", str(place / "site/taxonomy.toml")),
         *("--policy", str(place / "site/policy.toml")),
@@ -186,63 +186,63 @@ def site(place: Path) -> tuple[str, ...]:
 
 @pytest.mark.slow
 def test_a_coalition_from_nothing(place: Path) -> None:
-    for number, member in enumerate(FOUR):
-        said = comity(
+    for number, member in enumerate(FOUR_MEMBERS):
+        said = run_comity(
             *("node", "init", "--member", member, "--listen", f"127.0.0.1:{4001 + number}", "--json"),
             place / member,
         ).json
         assert (said["member"], said["addresses"]) == (member, [f"/ip4/127.0.0.1/tcp/{4001 + number}"])
-    cards = [word for member in FOUR for word in ("--card", str(place / member / "card.toml"))]
+    cards = [word for member in FOUR_MEMBERS for word in ("--card", str(place / member / "card.toml"))]
     file = place / "coalition.toml"
-    drafter, *others = FOUR
-    said = comity(
+    drafter, *others = FOUR_MEMBERS
+    said = run_comity(
         *("coalition", "new", "--name", "study", "--home", place / drafter, *cards, *site(place)),
         *("--publisher", SOUTH, "--out", file, "--json"),
     ).json
     assert (said["state"], said["unsigned"]) == ("draft", sorted(others))
     assert "tolerates 1 member" in said["tolerance"]
-    shown = comity("coalition", "show", file)
+    shown = run_comity("coalition", "show", file)
     assert "Waiting for signatures from" in shown.output
     join = ("coalition", "join", file, "--home")
-    refused = comity(*join, place / drafter, "--json", status=1)
+    refused = run_comity(*join, place / drafter, "--json", status=1)
     assert refused.json["error"]["code"] == "epoch_unsigned"
     assert (
         f"epoch 0 is not active yet, because {', '.join(sorted(others))} have not signed it" in refused.errors
     )
     for member in others:
-        comity("coalition", "sign", file, "--home", place / member)
-    said = comity("coalition", "show", file, "--json").json
+        run_comity("coalition", "sign", file, "--home", place / member)
+    said = run_comity("coalition", "show", file, "--json").json
     assert said["complete"]
-    assert "The file is complete" in comity("coalition", "show", file).output
+    assert "The file is complete" in run_comity("coalition", "show", file).output
     fingerprint = said["fingerprint"]
-    wrong = comity(*join, place / drafter, "--fingerprint", "0" * 64, status=1)
+    wrong = run_comity(*join, place / drafter, "--fingerprint", "0" * 64, status=1)
     assert "Don't join" in wrong.errors
     assert not (place / drafter / "roots.toml").exists()
-    for member in FOUR:
-        joined = comity(*join, place / member, "--fingerprint", fingerprint[:32], "--json").json
+    for member in FOUR_MEMBERS:
+        joined = run_comity(*join, place / member, "--fingerprint", fingerprint[:32], "--json").json
         assert joined["node_told"] is False
-    pins = {(place / member / "roots.toml").read_text() for member in FOUR}
+    pins = {(place / member / "roots.toml").read_text() for member in FOUR_MEMBERS}
     assert len(pins) == 1
     assert fingerprint in pins.pop()
 
 
 @pytest.mark.slow
 def test_the_next_epoch_by_the_commands(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH))
-    comity("node", "init", "--member", "uni.example", "--listen", "127.0.0.1:4009", place / "uni")
+    homes = create_coalition(place, (NORTH, SOUTH))
+    run_comity("node", "init", "--member", "uni.example", "--listen", "127.0.0.1:4009", place / "uni")
     file = place / "next.toml"
-    said = comity(
+    said = run_comity(
         *("coalition", "admit", place / "uni/card.toml", "--home", homes[NORTH].path, "--out", file, "--json")
     ).json
     assert (said["draft"], said["unsigned"]) == (1, [SOUTH, "uni.example"])
-    assert "Fingerprint" not in comity("coalition", "show", file).output
+    assert "Fingerprint" not in run_comity("coalition", "show", file).output
     for home in (homes[SOUTH].path, place / "uni"):
-        comity("coalition", "sign", file, "--home", home)
+        run_comity("coalition", "sign", file, "--home", home)
     for home in (homes[NORTH].path, homes[SOUTH].path, place / "uni"):
-        assert comity("coalition", "join", file, "--home", home, "--json").json["epoch"] == 1
+        assert run_comity("coalition", "join", file, "--home", home, "--json").json["epoch"] == 1
     # Another policy is another epoch.
     site(place)
-    said = comity(
+    said = run_comity(
         *("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path),
         *("--taxonomy", place / "site/taxonomy.toml", "--out", place / "policy.toml", "--json"),
     ).json
@@ -253,25 +253,25 @@ def test_policies_are_linted(place: Path) -> None:
     site(place)
     policy, rules = place / "site/policy.toml", place / "site/policy.cedar"
     taxonomy = place / "site/taxonomy.toml"
-    assert comity("policy", "lint", policy, "--taxonomy", taxonomy, "--json").json["problems"] == []
-    assert comity("policy", "lint", rules).output.endswith("0 errors, 0 warnings.\n")
-    classes = comity("taxonomy", "check", taxonomy, "--json").json
+    assert run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--json").json["problems"] == []
+    assert run_comity("policy", "lint", rules).output.endswith("0 errors, 0 warnings.\n")
+    classes = run_comity("taxonomy", "check", taxonomy, "--json").json
     assert [each["name"] for each in classes] == ["data-steward", "data-protection-officer", "agent"]
     rules.write_text(rules.read_text().replace("@reason", "@reson"))
-    said = comity("policy", "lint", policy, status=1)
+    said = run_comity("policy", "lint", policy, status=1)
     assert re.search(r"policy\.cedar:\d+:\d+: error: .*@?reason", said.output)
-    assert comity("policy", "lint", policy, "--json", status=1).json["errors"] >= 1
-    assert "comity policy lint" in comity(
+    assert run_comity("policy", "lint", policy, "--json", status=1).json["errors"] >= 1
+    assert "comity policy lint" in run_comity(
         *("coalition", "new", "--name", "x", "--card", _card(place), *("--taxonomy", taxonomy)),
         *("--policy", policy, "--home", place / "n", "--out", place / "c.toml"),
         status=2,
     ).errors  # fmt: skip
-    again = comity("policy", "template", place / "site", status=2)
+    again = run_comity("policy", "template", place / "site", status=2)
     assert "taxonomy.toml" in again.errors
 
 
 def _card(place: Path) -> Path:
-    comity("node", "init", "--member", NORTH, place / "n")
+    run_comity("node", "init", "--member", NORTH, place / "n")
     return place / "n/card.toml"
 
 
@@ -280,13 +280,13 @@ def _card(place: Path) -> Path:
 
 def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     """The chain of an operator and an agent, in files, without any node."""
-    home = found(place, (NORTH,))[NORTH].path
+    home = create_coalition(place, (NORTH,))[NORTH].path
     operator, agent = place / "op.pem", place / "agent.pem"
     for key in (operator, agent):
-        assert comity("key", "new", key, "--json").json["public"] == str(get_public_key_path(key))
-    assert "never overwrites" in comity("key", "new", agent, status=2).errors
+        assert run_comity("key", "new", key, "--json").json["public"] == str(get_public_key_path(key))
+    assert "never overwrites" in run_comity("key", "new", agent, status=2).errors
     above, below = place / "op.bin", place / "agent.bin"
-    said = comity(
+    said = run_comity(
         *("credential", "issue", "--subject", "operator/7f3a", "--kind", "person", "--home", home),
         *("--public", get_public_key_path(operator), "--class", "data-steward", "--class", "agent"),
         *("--asset", "drafts/**", "--asset", "released", "--purpose", "care"),
@@ -297,8 +297,8 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     assert body.subject == f"spiffe://{NORTH}/operator/7f3a"
     assert body.assets == (f"{NORTH}/drafts/**", f"{NORTH}/released")
 
-    def delegate(*words: str, status: int) -> Said:
-        return comity(
+    def delegate(*words: str, status: int) -> CommandResult:
+        return run_comity(
             *("credential", "issue", "--subject", "agent/a1", "--kind", "agent", "--home", home),
             *(
                 "--public",
@@ -326,26 +326,26 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     assert narrowed.not_after == body.not_after
 
     ticket = place / "ticket.bin"
-    said = comity(
+    said = run_comity(
         *("ticket", "--key", agent, "--credential", below, "--run", "run-1", "--job", "study"),
         *("--asset", "released", "--out", ticket, "--json"),
     ).json
     signed = decode_record(ticket.read_bytes())
     assert (said["ticket"], said["credential"]) == (signed.id.hex(), record.id.hex())
     assert signed.header.kind == "launch_ticket"
-    wrong = comity(
+    wrong = run_comity(
         *("ticket", "--key", operator, "--credential", below, "--run", "r", "--job", "j", "--asset", "x"),
         *("--out", ticket),
         status=2,
     )
     assert "doesn't match the credential" in wrong.errors
     revocation = place / "revocation.bin"
-    comity(
+    run_comity(
         *("credential", "revoke", below, "--under", above, "--key", operator, "--home", home),
         *("--out", revocation),
     )
     assert decode_record(revocation.read_bytes()).header.subject == (record.id,)
-    shown = comity("record", "show", revocation, "--json").json
+    shown = run_comity("record", "show", revocation, "--json").json
     assert (shown["kind"], shown["body"]["reason"]) == ("revocation", "withdrawn")
 
 
@@ -363,10 +363,10 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     ],
 )
 def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], said: str) -> None:
-    home = found(place, (NORTH,))[NORTH].path
+    home = create_coalition(place, (NORTH,))[NORTH].path
     out = place / "c.bin"
     issue = ("credential", "issue", "--subject", "node/n1", "--class", "agent")
-    assert said in comity(*issue, "--home", home, "--out", out, *words, status=2).errors
+    assert said in run_comity(*issue, "--home", home, "--out", out, *words, status=2).errors
     assert not out.exists()
 
 
@@ -379,12 +379,12 @@ def test_nobody_credentials_other_organizations_people() -> None:
 
 
 def test_what_an_organization_publishes_is_written_to_files(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH].path
+    home = create_coalition(place, (NORTH,))[NORTH].path
     out = place / "r.bin"
 
     def body(*words: str) -> Any:
         out.unlink(missing_ok=True)
-        comity(*words, "--home", home, "--out", out)
+        run_comity(*words, "--home", home, "--out", out)
         return decode_body(decode_record(out.read_bytes()))
 
     release = body("transition", "publish", "--asset", "institute.example/survival")
@@ -400,7 +400,7 @@ def test_what_an_organization_publishes_is_written_to_files(place: Path) -> None
     values = body("reference", "publish", "--distributions", "ab" * 32, "--code", "cd" * 32)
     assert (values.distributions, values.code) == ((bytes.fromhex("ab" * 32),), (bytes.fromhex("cd" * 32),))
     for wrong in ("released", "released=maybe", "released=standing:0", "released=live:3", "Not=live"):
-        assert "--consent" in comity(
+        assert "--consent" in run_comity(
             "owner-policy", "publish", "--consent", wrong, "--home", home, "--out", out, status=2
         ).errors  # fmt: skip
 
@@ -410,89 +410,90 @@ def test_an_encrypted_key_takes_its_passphrase_from_a_file(place: Path) -> None:
     secret.write_text("correct horse\n")
     secret.chmod(0o600)
     key = place / "op.pem"
-    comity("key", "new", key, "--encrypt", "--passphrase-file", secret)
-    home = found(place, (NORTH,))[NORTH]
+    run_comity("key", "new", key, "--encrypt", "--passphrase-file", secret)
+    home = create_coalition(place, (NORTH,))[NORTH]
     credential, _ = sign_credential(
-        hand_of(home), CredentialOptions("operator/1", "person", ("agent",), public=get_public_key_path(key))
+        create_signing_context(home),
+        CredentialOptions("operator/1", "person", ("agent",), public=get_public_key_path(key)),
     )
     (place / "c.bin").write_bytes(credential.to_bytes())
     holder = ("--key", key, "--credential", place / "c.bin")
     words = ("ticket", *holder, "--run", "r", "--job", "j", "--asset", "x", "--out", place / "t.bin")
-    assert "--passphrase-file" in comity(*words, status=2).errors
-    comity(*words, "--passphrase-file", secret)
+    assert "--passphrase-file" in run_comity(*words, status=2).errors
+    run_comity(*words, "--passphrase-file", secret)
     secret.chmod(0o644)
-    assert "chmod 600" in comity(*words, "--passphrase-file", secret, status=2).errors
+    assert "chmod 600" in run_comity(*words, "--passphrase-file", secret, status=2).errors
 
 
 # Verifying
 
 
 @pytest.fixture(scope="module")
-def story() -> Pooled:
-    return Pooled.told()
+def story() -> PooledScenario:
+    return PooledScenario.build()
 
 
 @pytest.fixture
-def bundle(story: Pooled, tmp_path: Path) -> tuple[Path, Path]:
+def bundle(story: PooledScenario, tmp_path: Path) -> tuple[Path, Path]:
     """A bundle and the roots that fit it."""
     roots = tmp_path / "roots.toml"
     roots.write_text(format_roots(story.roots()))
     path = tmp_path / "pool.bundle"
-    path.write_bytes(story.bundle().to_bytes())
+    path.write_bytes(story.export_lineage_bundle().to_bytes())
     return path, roots
 
 
 def test_a_stranger_reads_who_joined_and_left_since_the_roots(tmp_path: Path) -> None:
-    bundle, newest = after_two_ballots()
+    bundle, newest = build_bundle_after_two_ballots()
     (tmp_path / "b.bundle").write_bytes(bundle.to_bytes())
     earlier = msgspec.structs.replace(newest, epoch_number=0, epoch=newest.coalition)
     (tmp_path / "roots.toml").write_text(format_roots(earlier))
     words = ("verify", tmp_path / "b.bundle", "--roots", tmp_path / "roots.toml")
-    assert f"): {EAST} joined; {BOARD} left\n" in comity(*words).output
-    (changed,) = comity(*words, "--json").json["members_changed"]
+    assert f"): {EAST} joined; {BOARD} left\n" in run_comity(*words).output
+    (changed,) = run_comity(*words, "--json").json["members_changed"]
     assert (changed["epoch"], changed["joined"], changed["new_keys"]) == (1, [EAST], [])
 
 
 @pytest.mark.slow
 def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
     path, roots = bundle
-    said = comity("verify", path, "--roots", roots, "--json").json
+    said = run_comity("verify", path, "--roots", roots, "--json").json
     # The world of the tests judges by an engine of its own.
     assert (said["verified"], said["level"], said["cosigned"]) == (True, "signed", False)
     assert said["kinds"]["actuation"] == 5
     assert said["targets"][0]["asset"].endswith("/plain/pool")
     assert said["fingerprint"] in roots.read_text()
-    text = comity("verify", path, "--roots", roots).output
+    text = run_comity("verify", path, "--roots", roots).output
     for words in (said["fingerprint"], "Level: signed", "Not cosigned", "5 materialization records"):
         assert words in text
-    comity("verify", path, "--roots", roots, "--fingerprint", said["fingerprint"][:32])
-    wrong = comity("verify", path, "--roots", roots, "--fingerprint", "ab" * 32, "--json", status=1)
+    run_comity("verify", path, "--roots", roots, "--fingerprint", said["fingerprint"][:32])
+    wrong = run_comity("verify", path, "--roots", roots, "--fingerprint", "ab" * 32, "--json", status=1)
     assert "does not match the one you provided" in wrong.errors
     assert wrong.json["error"]["code"] == "roots_other"
     for short in ("", " ", said["fingerprint"][:1], said["fingerprint"][:31]):
-        refused = comity("verify", path, "--roots", roots, "--fingerprint", short, "--json", status=2)
+        refused = run_comity("verify", path, "--roots", roots, "--fingerprint", short, "--json", status=2)
         assert "Invalid fingerprint" in refused.json["error"]["message"]
 
 
-def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: Pooled) -> None:
+def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: PooledScenario) -> None:
     path, roots = bundle
     data = path.read_bytes()
     for position in range(300, len(data), len(data) // 7):
         changed = bytearray(data)
         changed[position] ^= 0x40
         path.write_bytes(changed)
-        said = comity("verify", path, "--roots", roots, "--json", status=1)
+        said = run_comity("verify", path, "--roots", roots, "--json", status=1)
         assert said.json["error"]["message"]
     path.write_bytes(data[:-1])
-    comity("verify", path, "--roots", roots, status=1)
+    run_comity("verify", path, "--roots", roots, status=1)
     path.write_bytes(data)
-    assert "absent" in comity("verify", path.parent / "absent", "--roots", roots, status=2).errors
+    assert "absent" in run_comity("verify", path.parent / "absent", "--roots", roots, status=2).errors
     text = roots.read_text().replace(story.roots().coalition.hex(), "ab" * 32)
     roots.write_text(text)
-    said = comity("verify", path, "--roots", roots, "--json", status=1)
+    said = run_comity("verify", path, "--roots", roots, "--json", status=1)
     assert said.json["error"]["code"] == "roots_other"
     roots.write_text("nonsense = 1\n")
-    assert "nonsense" in comity("verify", path, "--roots", roots, status=2).errors
+    assert "nonsense" in run_comity("verify", path, "--roots", roots, status=2).errors
 
 
 @pytest.mark.slow

@@ -20,27 +20,27 @@ from comity.node.cli.terminal.table_layout import format_table
 from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.node_dir.keystore import get_public_key_path, load_key
 from comity.protocol.errors import ConfigError
-from command_line import Said, comity
-from houses import found, make_member
-from world import NORTH, SOUTH
+from command_line import CommandResult, run_comity
+from in_process_nodes import create_coalition, create_member
+from memory_coalition import NORTH, SOUTH
 
 
-def error_of(result: Said) -> Any:
+def error_of(result: CommandResult) -> Any:
     return result.json["error"]
 
 
 def test_errors_are_said_to_people_and_to_programs(place: Path) -> None:
-    said = comity("coalition", "show", place / "absent.toml", status=2)
+    said = run_comity("coalition", "show", place / "absent.toml", status=2)
     assert said.output == ""
     assert said.errors.startswith("comity: ")
     assert "absent.toml" in said.errors
-    said = comity("coalition", "show", place / "absent.toml", "--json", status=2)
+    said = run_comity("coalition", "show", place / "absent.toml", "--json", status=2)
     assert error_of(said)["code"] == "config_wrong"
     assert "absent.toml" in error_of(said)["message"]
 
 
 def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     for words in (
         ("node", "status"),
         ("waiting",),
@@ -51,7 +51,7 @@ def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
         ("owner-policy", "publish", "--consent", "*=live"),
         ("intent", "explain", "--asset", "released"),
     ):
-        said = comity(*words, "--home", home.path, "--json", status=3)
+        said = run_comity(*words, "--home", home.path, "--json", status=3)
         assert error_of(said)["code"] == "node_not_running"
         assert "comity node start --home" in error_of(said)["hint"]
 
@@ -69,7 +69,7 @@ def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
 def test_a_wrong_value_is_answered_with_the_values_that_are_possible(
     words: tuple[str, ...], wanted: str
 ) -> None:
-    assert wanted in error_of(comity(*words, "--json", status=2))["message"]
+    assert wanted in error_of(run_comity(*words, "--json", status=2))["message"]
 
 
 def test_a_home_without_a_node_is_status_2(place: Path) -> None:
@@ -82,34 +82,34 @@ def test_a_home_without_a_node_is_status_2(place: Path) -> None:
             ("config", "check"),
             ("coalition", "show"),
         ):
-            assert "comity node init" in comity(*words, "--home", home, status=2).errors, words
-        assert "comity node init" in comity("node", "doctor", "--home", home, status=1).output
+            assert "comity node init" in run_comity(*words, "--home", home, status=2).errors, words
+        assert "comity node init" in run_comity("node", "doctor", "--home", home, status=1).output
 
 
 def test_settings_are_checked_without_a_start(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
-    assert comity("config", "check", "--home", home.path, "--json").json["coalition"] is True
+    home = create_coalition(place, (NORTH,))[NORTH]
+    assert run_comity("config", "check", "--home", home.path, "--json").json["coalition"] is True
     text = home.config.read_text()
     home.config.write_text(text.replace("security = ", "securty = "))
-    assert "did you mean security?" in comity("config", "check", "--home", home.path, status=2).errors
+    assert "did you mean security?" in run_comity("config", "check", "--home", home.path, status=2).errors
     home.config.write_text(text)
     public = get_public_key_path(home.get_key_path("organization"))
     with pytest.raises(ConfigError, match="is not a private key"):
         load_key(public)
     home.get_key_path("transport").chmod(0o644)
-    assert "chmod 600" in comity("config", "check", "--home", home.path, status=2).errors
+    assert "chmod 600" in run_comity("config", "check", "--home", home.path, status=2).errors
 
 
 def test_wrong_options_are_status_2() -> None:
-    assert comity("node", "statsu", status=2).errors
-    assert "Did you mean comity node doctor?" in error_of(comity("doctor", "--json", status=2))["message"]
-    assert comity("verify", "x", status=2).errors
-    assert comity("credential", "issue", "--kind", "robot", status=2).errors
+    assert run_comity("node", "statsu", status=2).errors
+    assert "Did you mean comity node doctor?" in error_of(run_comity("doctor", "--json", status=2))["message"]
+    assert run_comity("verify", "x", status=2).errors
+    assert run_comity("credential", "issue", "--kind", "robot", status=2).errors
 
 
 def test_a_key_is_stolen_since_no_time_that_is_still_to_come() -> None:
     for whose in ("node", "agent/a1"):
-        said = comity("key", "stolen", whose, "--since", "2999-01-31", status=2)
+        said = run_comity("key", "stolen", whose, "--since", "2999-01-31", status=2)
         assert "--since 2999-01-31T00:00:00Z is in the future. The current time is 2" in said.errors
 
 
@@ -120,17 +120,17 @@ def test_a_wrong_option_is_said_to_programs_too() -> None:
         (("credential", "issue", "--kind", "robot"), "robot"),
         (("node", "status", "--withn", "3"), "--withn"),
     ):
-        said = comity(*words, "--json", status=2)
+        said = run_comity(*words, "--json", status=2)
         assert error_of(said)["code"] == "option_wrong"
         assert part in error_of(said)["message"]
         assert said.errors.startswith("comity: ")
     # What is no error stays what it is.
-    assert "Usage" in comity("verify", "--help", "--json").output
+    assert "Usage" in run_comity("verify", "--help", "--json").output
 
 
 def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH))
-    north, stranger = homes[NORTH], make_member(place, "stranger.example")
+    homes = create_coalition(place, (NORTH, SOUTH))
+    north, stranger = homes[NORTH], create_member(place, "stranger.example")
     damaged = place / "damaged.toml"
     text = north.coalition.read_text()
     damaged.write_text(text + "\n[unknown]\n")
@@ -165,7 +165,7 @@ def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
         (("decision", "show", "zzzzzzz", *home), ("is not a valid ID. Specify all 64 hex digits",), 2),
     )
     for words, parts, status in cases:
-        said = comity(*words, status=status)
+        said = run_comity(*words, status=status)
         for part in parts:
             assert part in said.errors, (words, said)
         assert "regex" not in said.errors
@@ -173,20 +173,20 @@ def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
 
 def test_a_file_whose_signatures_do_not_check_is_named(place: Path) -> None:
     """Whatever command reads it."""
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     file = read_coalition_file(home.coalition)
     epoch = add_signature(file.epochs[0], SigningKey.from_seed(bytes(32)))
     others = [record for record in file.records if record.header.kind != "epoch"]
     forged = place / "forged.toml"
     write_coalition_file(forged, replace(file, records=(*others, epoch)))
     for words in (("show",), ("sign",), ("join",)):
-        said = comity("coalition", *words, forged, "--home", home.path, status=2)
+        said = run_comity("coalition", *words, forged, "--home", home.path, status=2)
         assert "forged.toml: The coalition file failed verification" in said.errors
 
 
 def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> None:
     """As where a disk is full or a folder another user's, whichever command meets it."""
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     file = place / "file"
     file.touch()
     for named, *words in (
@@ -195,7 +195,7 @@ def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> No
         (file / "roots.toml", "coalition", "roots", "--home", home.path, "--out"),
         ("x" * 300, "record", "show", "--home", home.path),
     ):
-        said = comity(*words, named, "--json", status=2)
+        said = run_comity(*words, named, "--json", status=2)
         assert error_of(said)["code"] == "config_wrong", words
         assert str(named) in error_of(said)["message"], words
 

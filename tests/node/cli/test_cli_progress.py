@@ -16,8 +16,8 @@ from rich.console import Console
 from comity.node.cli.terminal import progress as cli_progress
 from comity.node.cli.terminal.progress import show_progress
 from comity_process import DEVNULL, PIPE, ComityProcess
-from houses import environment, found, inhabited
-from world import NORTH, SOUTH
+from in_process_nodes import build_clean_environment, create_coalition, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
 
 WITHIN = "1.5"
 
@@ -100,7 +100,7 @@ def waited(home: Path, *options: str, stderr: int = PIPE) -> tuple[int, str, str
     """Wait for all members by the command. Returns its status, its output and its errors."""
     words = ["node", "status", "--home", str(home), "--until", "all", "--within", WITHIN, *options]
     with ComityProcess(
-        words, environment(TERM="xterm"), stdin=DEVNULL, stdout=PIPE, stderr=stderr
+        words, build_clean_environment(TERM="xterm"), stdin=DEVNULL, stdout=PIPE, stderr=stderr
     ) as process:
         output, errors = process.communicate(timeout=60)
         return process.wait(), output, errors
@@ -130,10 +130,10 @@ def on_terminal(home: Path, *options: str) -> tuple[int, str, str]:
 
 @pytest.mark.slow
 async def test_a_command_that_waits_says_for_what_on_a_terminal_alone(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH))
-    async with inhabited(homes) as houses:
-        await houses[SOUTH].end()
-        await houses[NORTH].until(lambda status: status["reachable"] == 1)
+    homes = create_coalition(place, (NORTH, SOUTH))
+    async with run_connected_nodes(homes) as houses:
+        await houses[SOUTH].shut_down()
+        await houses[NORTH].wait_for_status(lambda status: status["reachable"] == 1)
         home = homes[NORTH].path
         status, output, terminal = await trio.to_thread.run_sync(on_terminal, home)
         assert status == 1

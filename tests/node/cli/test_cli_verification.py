@@ -4,62 +4,64 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from api_calls import make, solo, step, submit
-from audited import run
-from houses import RunningHouse
-from world import NORTH
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
+from audit_scenario import run_cli
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH
 
 A = f"{NORTH}/plain/a"
 
 
-async def versions(house: RunningHouse, *contents: bytes) -> None:
+async def versions(house: InProcessNode, *contents: bytes) -> None:
     for number, content in enumerate(contents):
-        form = step("plain/a", run=f"run-{number}")
+        form = build_step_request("plain/a", run=f"run-{number}")
         form.outputs[0] = type(form.outputs[0])("plain/a", media_type="text/csv", reversible=True)
-        await make(house, await submit(house, form), content)
+        await materialize_output(house, await submit_step(house, form), content)
 
 
 async def test_bytes_that_are_others_fail_and_the_version_goes_back(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         await versions(house, b"first", b"second")
         file = place / "a.csv"
         file.write_bytes(b"second")
-        right = await run(house, "verification", "publish", "plain/a", "--file", file)
+        right = await run_cli(house, "verification", "publish", "plain/a", "--file", file)
         assert right.output.startswith(f"Confirmed {A}, ")
         file.write_bytes(b"changed")
         # The file may be another one than that of the version: nothing is said of the version by that.
         for _ in range(2):
-            others = await run(house, "verification", "publish", "plain/a", "--file", file, status=1)
+            others = await run_cli(house, "verification", "publish", "plain/a", "--file", file, status=1)
             assert "Nothing was published" in others.output
-        untouched = (await run(house, "verification", "list", "plain/a", "--json")).json
+        untouched = (await run_cli(house, "verification", "list", "plain/a", "--json")).json
         assert (untouched["generation"], untouched["state"]) == (2, "promoted")
-        wrong = await run(house, "verification", "publish", "plain/a", "--failed", "--file", file, status=1)
+        wrong = await run_cli(
+            house, "verification", "publish", "plain/a", "--failed", "--file", file, status=1
+        )
         assert "content_changed: " in wrong.output
         assert "The version is invalidated" in wrong.output
-        listed = (await run(house, "verification", "list", "plain/a", "--json")).json
+        listed = (await run_cli(house, "verification", "list", "plain/a", "--json")).json
         assert (listed["generation"], listed["said"]) == (1, [])
-        shown = (await run(house, "lineage", "show", "plain/a", "--json")).json
+        shown = (await run_cli(house, "lineage", "show", "plain/a", "--json")).json
         assert shown["actuations"][0]["generation"] == 1
 
 
 async def test_what_was_said_is_listed_and_taken_back(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         await versions(house, b"first")
         words = ("verification", "publish", "plain/a", "--failed", "--check", "row_count_wrong", "--json")
-        said = (await run(house, *words)).json
+        said = (await run_cli(house, *words)).json
         assert (said["asset"], said["outcome"], said["counts"]) == (A, "failed", True)
-        listed = await run(house, "verification", "list", said["actuation"])
+        listed = await run_cli(house, "verification", "list", said["actuation"])
         assert "generation 1" in listed.output
         assert "quarantined" in listed.output
         assert "row_count_wrong" in listed.output
-        told = await run(house, "lineage", "show", said["actuation"])
+        told = await run_cli(house, "lineage", "show", said["actuation"])
         assert "quarantined: must not be used (actuation_quarantined, verification_failed" in told.output
         back = [
-            (await run(house, "verification", "withdraw", said["verification"][:16], "--json")).json
+            (await run_cli(house, "verification", "withdraw", said["verification"][:16], "--json")).json
             for _ in (1, 2)
         ]
         assert back[0] == back[1]
-        again = (await run(house, "verification", "list", said["actuation"], "--json")).json
+        again = (await run_cli(house, "verification", "list", said["actuation"], "--json")).json
         rows = {row["kind"]: (row["counts"], row["withdrawn"]) for row in again["said"]}
         assert rows == {"verification": (False, True), "actuation": (True, False)}
 
@@ -79,9 +81,9 @@ MISTAKES = [
 
 
 async def test_what_is_wrong_is_said(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         await versions(house, b"first")
         for words, problem in MISTAKES:
-            refused = await run(house, "verification", *words, status=None)
+            refused = await run_cli(house, "verification", *words, status=None)
             assert refused.status in (1, 2), words
             assert problem in refused.errors, words

@@ -9,16 +9,16 @@ import sys
 
 import pytest
 
-import made_evidence
+import synthetic_evidence
 from comity.attestation.evidence.verdict import VerifierContext, compute_platform_digest
 from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.serialization.encoding import encode
-from command_line import comity
-from made_tpm import ROOT, MadeTpm, sized
-from surface import fields_said
+from command_line import run_comity
+from fake_tpm import ROOT, FakeTpm, add_length_prefix
+from surface import list_documented_fields
 
 NONCE, T, AT = bytes(range(32)), 1_767_225_600, "2026-01-01"
-QUOTED = MadeTpm().generate_quote(NONCE)
+QUOTED = FakeTpm().generate_quote(NONCE)
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def saved(tmp_path):
 
 
 def check(*words, status=0):
-    return comity("evidence", "check", *words, status=status)
+    return run_comity("evidence", "check", *words, status=status)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_the_kind_of_a_sample_is_found(vectors, files, at, kind, tier):
     assert (result["kind"], result["tier"], result["hint"]) == (kind, tier, "")
     assert [line["tier"] for line in result["lines"] if line["deciding"]] == [tier] * (tier < 3)
     assert bool(result["platform"]) == bool(result["boot"]) == bool(tier)
-    assert set(result) == fields_said("evidence check")
+    assert set(result) == list_documented_fields("evidence check")
 
 
 def test_evidence_that_fails_by_time_names_the_option(vectors):
@@ -84,18 +84,20 @@ def test_evidence_that_fails_by_time_names_the_option(vectors):
     ],
 )
 def test_files_are_read_as_people_save_them(saved, form):
-    made = made_evidence.snp(NONCE, T)
+    made = synthetic_evidence.snp(NONCE, T)
     chain = made.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
     *files, root = saved(form(made.quoted.report), form(made.quoted.certificates[0]), chain, made.root_pem)
     result = check(*files, "--root", root, "--nonce", NONCE.hex(), "--json").json
     assert (
         result["platform"]
-        == compute_platform_digest("snp", verify_evidence("snp", made.quoted, made.given(T, NONCE))).hex()
+        == compute_platform_digest(
+            "snp", verify_evidence("snp", made.quoted, made.build_verifier_context(T, NONCE))
+        ).hex()
     )
 
 
 def test_only_the_root_of_a_chain_is_trusted(saved):
-    made = made_evidence.snp(NONCE, T, revoked=True)
+    made = synthetic_evidence.snp(NONCE, T, revoked=True)
     quoted, chain, revoked = saved(encode(made.quoted), *made.endorsements)
     assert "has been revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
 
@@ -124,7 +126,7 @@ def test_the_files_of_tpm2_quote_are_joined(saved):
     slots = [struct.pack("<H64s", 32, QUOTED.registers[at : at + 32]) for at in range(0, 15 * 32, 32)]
     serialized = struct.pack("<IHB3s122xI", 1, 0xB, 3, b"\xff\xfb\0", 2)
     serialized += struct.pack("<I528sI528s", 8, b"".join(slots[:8]), 7, b"".join(slots[8:]))
-    for values, key in ((QUOTED.registers, QUOTED.key), (serialized, sized(QUOTED.key))):
+    for values, key in ((QUOTED.registers, QUOTED.key), (serialized, add_length_prefix(QUOTED.key))):
         *files, root = saved(
             QUOTED.report,
             ROOT.certificate,
@@ -169,6 +171,6 @@ def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
 
 
 def test_a_damaged_endorsement_is_named(saved):
-    made = made_evidence.snp(NONCE, T)
+    made = synthetic_evidence.snp(NONCE, T)
     report, cut = saved(made.quoted.report, made.quoted.certificates[0][:-9])
     assert f"{cut} is corrupted" in " ".join(check(report, cut, status=2).errors.split())

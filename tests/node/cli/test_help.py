@@ -10,7 +10,7 @@ import pytest
 from typer import rich_utils
 
 from comity.node.cli.terminal.command_list import _SYNONYMS, GROUPS
-from command_line import comity, commands
+from command_line import get_root_command, run_comity
 
 PRIVATE = re.compile(
     r"\b(actuations?|promoted|realms?|extents?|in reach|found wrong|taken back|the working|mend(s|ed)?|roads?|house"
@@ -30,14 +30,14 @@ def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
 
 def test_every_command_is_in_one_group() -> None:
     assert sorted(name for group in GROUPS.values() for name in group) == sorted(
-        commands().commands.keys() - {"observe"}
+        get_root_command().commands.keys() - {"observe"}
     )
 
 
 @pytest.mark.slow
 def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
-    front, whole = comity("--help").output, comity("--help-all").output
+    front, whole = run_comity("--help").output, run_comity("--help-all").output
     listed = whole[whole.index("╭─ Common commands") :]
     assert re.findall(r"^╭─ (.*?) ─", whole, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
@@ -50,7 +50,7 @@ def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: p
 def test_no_help_has_a_private_word() -> None:
     lines = {name: line for group in GROUPS.values() for name, line in group.items()}
     found = []
-    for name, text in [*help_texts("comity", commands()), *lines.items()]:
+    for name, text in [*help_texts("comity", get_root_command()), *lines.items()]:
         said = NAMES.sub("", text).lower()
         found += [(name, each[0]) for each in PRIVATE.finditer(said)]
         if "epoch" in said and "configuration version" not in said:
@@ -69,14 +69,17 @@ def test_no_help_has_a_private_word() -> None:
     ],
 )
 def test_a_word_that_is_not_a_command_gets_a_hint(typed: str, meant: str) -> None:
-    said = comity(typed, "--json", status=2).json["error"]["message"]
+    said = run_comity(typed, "--json", status=2).json["error"]["message"]
     assert said == f"No such command {typed!r}. Did you mean {meant}?"
 
 
 def test_a_word_without_a_likeness_gets_no_hint() -> None:
-    assert "Did you mean" not in comity("xyzzy", status=2).errors
+    assert "Did you mean" not in run_comity("xyzzy", status=2).errors
 
 
 def test_hints_name_commands_that_exist() -> None:
-    known = {name for name, _ in help_texts("comity", commands())} | {"comity --help", "comity --version"}
+    known = {name for name, _ in help_texts("comity", get_root_command())} | {
+        "comity --help",
+        "comity --version",
+    }
     assert {f"comity {each}" for meant in _SYNONYMS.values() for each in meant} <= known

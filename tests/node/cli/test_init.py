@@ -10,7 +10,7 @@ from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.dev.project import NoProjectError, find_projects
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from command_line import Said, comity
+from command_line import CommandResult, run_comity
 
 COMPONENTS = """
 from pathlib import Path
@@ -45,8 +45,8 @@ def written(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def init(home: Path, *words: str, status: int = 0) -> Said:
-    return comity("init", *words, "--home", home, "--listen", "127.0.0.1:0", status=status)
+def init(home: Path, *words: str, status: int = 0) -> CommandResult:
+    return run_comity("init", *words, "--home", home, "--listen", "127.0.0.1:0", status=status)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_rules_for_several_code_locations(project: Path, tmp_path: Path) -> None
     assert "a_module_that_is_missing" in unread["traceback"][-1]
     assert said["written"] == ["comity/taxonomy.toml", "comity/policy.cedar", "comity/policy.toml"]
     assert '"*/register"' not in (project / "comity/policy.toml").read_text()
-    assert comity("policy", "lint", "comity/policy.toml", "--strict", "--home", home).output
+    assert run_comity("policy", "lint", "comity/policy.toml", "--strict", "--home", home).output
     (credential,) = read_coalition_file(NodeDirectory(home).coalition).get_records_by_kind("credential")
     assert credential.header.name == "spiffe://clinic.example/automation/dagster"
     assert f'COMITY_HOME={home}"' in Path(said["service"]).read_text()
@@ -88,7 +88,7 @@ def test_rules_for_several_code_locations(project: Path, tmp_path: Path) -> None
 
 def test_rules_that_exist_are_used(project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They can be at the root of the repository."""
-    comity("policy", "template", "comity")
+    run_comity("policy", "template", "comity")
     (project / ".git").mkdir()
     before = {path: path.read_bytes() for path in (project / "comity").iterdir()}
     written(project / "shop/pyproject.toml", '[tool.dg.project]\nroot_module = "shop"\n')

@@ -53,9 +53,18 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
-from command_line import comity
-from houses import card_of, draft, environment, hand_of, join, make_member, short_folder, sign
-from ports import free_ports
+from command_line import run_comity
+from in_process_nodes import (
+    build_clean_environment,
+    create_member,
+    create_short_temp_dir,
+    create_signing_context,
+    draft_test_coalition,
+    join_coalition,
+    read_node_card,
+    sign_coalition_file,
+)
+from ports import find_free_ports
 
 WAIT_S = 90.0
 CODE = InvitationCode(bytes(32), None, ("/ip4/127.0.0.1/tcp/1",), bytes(16), 1_000, bytes(16))
@@ -108,8 +117,10 @@ class Town:
 
     def member(self, name: str, *, has_port: bool = False) -> NodeDirectory:
         """An organization with a coalition of one, as after `comity init`."""
-        home = make_member(self.place, f"{name}.example", listen=f"127.0.0.1:{free_ports(1)[0] * has_port}")
-        join(sign(draft([home]), home), home)
+        home = create_member(
+            self.place, f"{name}.example", listen=f"127.0.0.1:{find_free_ports(1)[0] * has_port}"
+        )
+        join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         return home
 
     def run(self, home: NodeDirectory, *words: object, terminal: bool = False) -> Running:
@@ -118,7 +129,7 @@ class Town:
         # Nobody reads a node's log, so it would fill a pipe.
         errors = DEVNULL if words[0] == "node" else PIPE
         process = self.stack.enter_context(
-            ComityProcess(typed, environment(), stdin=stdin, stdout=PIPE, stderr=errors)
+            ComityProcess(typed, build_clean_environment(), stdin=stdin, stdout=PIPE, stderr=errors)
         )
         self.stack.callback(process.kill)
         for descriptor in (keyboard, stdin) if keyboard is not None else ():
@@ -137,12 +148,12 @@ class Town:
 
 @pytest.fixture
 def town() -> Iterator[Town]:
-    with short_folder() as place, ExitStack() as stack:
+    with create_short_temp_dir() as place, ExitStack() as stack:
         yield Town(place, stack)
 
 
 def key_of(home: NodeDirectory) -> str:
-    return card_of(home).organization_key.value.hex()
+    return read_node_card(home).organization_key.value.hex()
 
 
 def study_of(home: NodeDirectory) -> Any:
@@ -158,12 +169,12 @@ def wait_for(condition: Callable[[], object]) -> None:
 
 def sees(home: NodeDirectory, other: NodeDirectory) -> bool:
     members = (
-        hand_of(home)
+        create_signing_context(home)
         .with_coalition(study_of(home).file.coalition)
         .create_reader_client()
         .get_status()["members"]
     )
-    return any(each["connected"] and each["member"] == card_of(other).member for each in members)
+    return any(each["connected"] and each["member"] == read_node_card(other).member for each in members)
 
 
 def ask(code: InvitationCode, request: InviteeRequest | bytes, stage: str = "") -> InviterResponse:
@@ -196,8 +207,8 @@ def context_of(code: InvitationCode) -> bytes:
 def introduced(
     code: InvitationCode, home: NodeDirectory, signer: NodeDirectory | None = None
 ) -> InviteeRequest:
-    key = hand_of(signer or home).load_organization_identity(None, None).signer
-    return InviteeRequest(SignedCard.from_card(card_of(home), key, context_of(code)))
+    key = create_signing_context(signer or home).load_organization_identity(None, None).signer
+    return InviteeRequest(SignedCard.from_card(read_node_card(home), key, context_of(code)))
 
 
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
@@ -206,7 +217,7 @@ STUDY = ("invite", "--name", "study", "--asset", "partner_export")
 @pytest.mark.slow
 def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> None:
     clinic, institute = town.member("clinic", has_port=True), town.member("institute")
-    registry = make_member(town.place, "registry.example")
+    registry = create_member(town.place, "registry.example")
     town.start(clinic)
     inviter = town.run(clinic, "coalition", *STUDY, terminal=True)
     code = inviter.code()
@@ -226,11 +237,13 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
         "*/partner_export"
     ]
     assert town.script(registry, clinic, "join", code).last(1)["error"]["code"] == "invitation_used"
-    assert "used" in comity("coalition", "join", code, "--home", institute.path, status=1).errors
+    assert "used" in run_comity("coalition", "join", code, "--home", institute.path, status=1).errors
     (node,) = town.start(institute)
     in_study = ("--coalition", "study", "--home", institute.path)
     wait_for(lambda: sees(institute, clinic))
-    assert "institute.example/automation/dagster" in comity("credential", "list", "--json", *in_study).output
+    assert (
+        "institute.example/automation/dagster" in run_comity("credential", "list", "--json", *in_study).output
+    )
 
     # The institute has no address. A newcomer that declines binds nobody.
     inviter = town.script(institute, registry, "invite")
@@ -242,7 +255,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     assert not institute.signed_successors.exists()
     inviter = town.script(institute, registry, "invite")
     code = inviter.code()
-    assert parse_invitation_code(code).via_key == card_of(clinic).transport_key
+    assert parse_invitation_code(code).via_key == read_node_card(clinic).transport_key
     newcomer = town.script(registry, institute, "join", code)
     proposed = inviter.last()
     assert proposed["missing"] == ["clinic.example"]
@@ -255,7 +268,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     with_key = ("--automation", "data-steward", "--json")
     newcomer = town.run(registry, "coalition", "join", code, *with_key)
     wait_for(file.exists)
-    comity("coalition", "sign", file, "--home", clinic.path)
+    run_comity("coalition", "sign", file, "--home", clinic.path)
     joined = newcomer.last()
     assert [each["member"] for each in joined["members"]] == [
         "clinic.example",
@@ -266,7 +279,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     town.start(registry)
     wait_for(lambda: sees(registry, clinic))
     # The credential was issued before the node first ran.
-    assert joined["credential"] in comity("credential", "list", "--json", "--home", registry.path).output
+    assert joined["credential"] in run_comity("credential", "list", "--json", "--home", registry.path).output
     secret = parse_invitation_code(code).secret
     kept = b"".join(path.read_bytes() for path in town.place.glob("*/invitations/*/*"))
     assert kept
@@ -286,7 +299,8 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     text = inviter.code()
     code = parse_invitation_code(text)
     assert (
-        "Nothing was signed" in comity("coalition", "join", text, "--home", institute.path, status=2).errors
+        "Nothing was signed"
+        in run_comity("coalition", "join", text, "--home", institute.path, status=2).errors
     )
     # Cards are public, so the thief can send the institute's.
     for request in (b"\xc1", bytes(40_000), introduced(code, institute, signer=thief)):
@@ -294,10 +308,10 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     offer = ask(code, introduced(code, institute), "offered").offer
     assert ask(code, introduced(code, thief)) == InviterResponse("used")
     assert offer is not None
-    file, own = parse_coalition_file(offer.file), card_of(institute)
+    file, own = parse_coalition_file(offer.file), read_node_card(institute)
     assert file.draft is not None
     assert [each.value for each in file.draft.signatures] == [bytes(64)]
-    assert _validate_offered_draft(offer, code, context_of(code), own)[0] == card_of(clinic)
+    assert _validate_offered_draft(offer, code, context_of(code), own)[0] == read_node_card(clinic)
     forged = SignedCard(offer.inviter.card, introduced(code, clinic).newcomer.proof)
     for problem, changed in {
         "fingerprint": (offer, msgspec.structs.replace(code, fingerprint=bytes(16)), context_of(code), own),
@@ -324,11 +338,11 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
 
 
 def named(*homes: NodeDirectory) -> list[str]:
-    return [f"--member={card_of(home).member}" for home in homes]
+    return [f"--member={read_node_card(home).member}" for home in homes]
 
 
 def fingerprint_of(*homes: NodeDirectory) -> str:
-    return comity("coalition", "fingerprint", *(home.card for home in homes)).output.strip()
+    return run_comity("coalition", "fingerprint", *(home.card for home in homes)).output.strip()
 
 
 @pytest.mark.slow
@@ -385,7 +399,7 @@ class Project:
 
     def types(self, line: str, status: int = 0) -> str:
         self.monkeypatch.chdir(self.folder)
-        typed = comity(*shlex.split(line)[1:], "--home", self.home.path, status=status)
+        typed = run_comity(*shlex.split(line)[1:], "--home", self.home.path, status=status)
         return typed.output + typed.errors
 
     def step(self, output: str, *inputs: str) -> Any:
@@ -422,9 +436,9 @@ def test_both_founders_list_their_exports_as_the_messages_say(
     )
     for side in (clinic, institute):
         side.folder.mkdir()
-        member, address = f"{side.home.path.name}.example", f"127.0.0.1:{free_ports(1)[0]}"
+        member, address = f"{side.home.path.name}.example", f"127.0.0.1:{find_free_ports(1)[0]}"
         if side is clinic and not own:
-            comity("node", "init", side.home.path, "--member", member, "--purpose", "research")
+            run_comity("node", "init", side.home.path, "--member", member, "--purpose", "research")
         else:
             side.types(f"comity init {member} --address {address} {own or '--open'}")
     town.start(institute.home)
@@ -468,8 +482,8 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
 ) -> None:
     monkeypatch.chdir(town.place)
     homes = [NodeDirectory(town.place / f"m{number}") for number in range(6)]
-    for home, address in zip(homes, [f"127.0.0.1:{free_ports(1)[0]}", *["none"] * 5], strict=True):
-        comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
+    for home, address in zip(homes, [f"127.0.0.1:{find_free_ports(1)[0]}", *["none"] * 5], strict=True):
+        run_comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
     town.start(*homes)
     fingerprint, automation = fingerprint_of(*reversed(homes)), "--automation=data-steward"
     inviter = town.run(homes[0], "coalition", *STUDY, *named(*homes[1:]), automation, terminal=True)
@@ -496,14 +510,14 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     wait_for(lambda: all(sees(homes[0], home) for home in homes[1:]))
     assert (
         "has already used the code"
-        in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
+        in run_comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
     )
 
 
 @pytest.mark.slow
 def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     clinic = town.member("clinic", has_port=True)
-    north, south = (make_member(town.place, f"{name}.example") for name in ("north", "south"))
+    north, south = (create_member(town.place, f"{name}.example") for name in ("north", "south"))
     town.start(clinic)
     fingerprint = fingerprint_of(clinic, north, south)
     right, wrong = f"--fingerprint={fingerprint}", f"--fingerprint={fingerprint_of(clinic, north)}"
@@ -517,21 +531,21 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
         "lowercase": [right, "--member=a.example,b.example"],
         "up to 12": [right, *(f"--member=m{number}.example" for number in range(11))],
     }.items():
-        assert problem in comity(*invite, *options, "--home", clinic.path, status=2).errors
+        assert problem in run_comity(*invite, *options, "--home", clinic.path, status=2).errors
 
     inviter = town.run(clinic, *invite, right)
     for_north, for_south = codes_of(inviter)
     assert (
         "was issued for south"
-        in comity("coalition", "join", for_south, "--home", north.path, status=1).errors
+        in run_comity("coalition", "join", for_south, "--home", north.path, status=1).errors
     )
     willing = town.run(north, "coalition", "join", for_north, right)
-    code, own = parse_invitation_code(for_south), card_of(south)
+    code, own = parse_invitation_code(for_south), read_node_card(south)
     offer = ask(code, introduced(code, south), "offered").offer
     for compared in (None, bytes(16)):
         with pytest.raises(ConfigError, match="founding members differ"):
             _validate_offered_draft(offer, code, context_of(code), own, compared)
-    impostor = replace(own, organization_key=card_of(north).organization_key)
+    impostor = replace(own, organization_key=read_node_card(north).organization_key)
     with pytest.raises(ConfigError, match="with your key"):
         _verify_and_print_founders(SigningOptions(), Founders((impostor.to_member_entry().to_member(),)), own)
     assert (
@@ -552,7 +566,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
             ask(code, introduced(code, home))
         assert problem in inviter.end(1)
     monkeypatch.setattr(inviting, "now", count(int(time.time()), 40).__next__)
-    expired = comity(*invite, right, "--minutes=1", "--home", clinic.path, status=1)
+    expired = run_comity(*invite, right, "--minutes=1", "--home", clinic.path, status=1)
     assert "waiting for north.example, south.example" in expired.errors
     assert not any(study_of(home) for home in (clinic, north, south))
 
@@ -560,26 +574,27 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
 @pytest.mark.slow
 def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> None:
     homes = [
-        make_member(town.place, f"m{n}.example", listen=f"127.0.0.1:{p}") for n, p in enumerate(free_ports(4))
+        create_member(town.place, f"m{n}.example", listen=f"127.0.0.1:{p}")
+        for n, p in enumerate(find_free_ports(4))
     ]
-    file = reduce(sign, homes, draft(homes))
-    author = hand_of(homes[0]).load_organization_identity(None, file.coalition)
-    file = reduce(sign, homes, draft_next_epoch(file, author, int(time.time()), ballots=True))
+    file = reduce(sign_coalition_file, homes, draft_test_coalition(homes))
+    author = create_signing_context(homes[0]).load_organization_identity(None, file.coalition)
+    file = reduce(sign_coalition_file, homes, draft_next_epoch(file, author, int(time.time()), ballots=True))
     for home in homes:
-        join(file, home)
+        join_coalition(file, home)
     town.start(*homes[:3])
-    registry = make_member(town.place, "registry.example")
+    registry = create_member(town.place, "registry.example")
     for withdraws in (True, False):
         inviter = town.script(homes[0], registry, "invite")
         newcomer = town.script(registry, homes[0], "join", inviter.code())
         proposed = inviter.last()["draft"][:16]
         if withdraws:
-            comity("coalition", "withdraw", proposed, "--home", homes[0].path)
+            run_comity("coalition", "withdraw", proposed, "--home", homes[0].path)
             assert newcomer.last(1)["error"]["code"] == "invitation_withdrawn"
             continue
         for home in homes[1:3]:
             wait_for((home.proposals / f"{proposed}.toml").exists)
-            comity("coalition", "sign", home.proposals / f"{proposed}.toml", "--home", home.path)
+            run_comity("coalition", "sign", home.proposals / f"{proposed}.toml", "--home", home.path)
         assert len(newcomer.last()["members"]) == 5
 
 
@@ -601,7 +616,7 @@ def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> N
     ids=["expired", "capitals", "end", "period", "beginning", "letter", "sign", "address"],
 )
 def test_a_wrong_code_gets_its_own_error(town: Town, typed: str, said: str) -> None:
-    home = make_member(town.place, "institute.example")
-    errors = comity("coalition", "join", typed, "--home", home.path, status=1).errors
+    home = create_member(town.place, "institute.example")
+    errors = run_comity("coalition", "join", typed, "--home", home.path, status=1).errors
     assert said in errors
     assert typed not in errors

@@ -13,8 +13,8 @@ import pytest
 from comity.node.cli.operating import node_status
 from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.node_errors import NodeStartingError
-from command_line import comity
-from houses import short_folder
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
 
 PAGE = Path(__file__).parents[3] / "docs/join.md"
 NEWCOMER = Path(__file__).with_name("newcomer.md")
@@ -38,7 +38,7 @@ OF_A_RUNNING_NODE = {"has no automation credential", "has no materialization rec
 
 @pytest.fixture
 def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         monkeypatch.chdir(folder)
         yield folder
 
@@ -64,19 +64,21 @@ def mistakes(address: str) -> Iterator[str]:
     """Make each, as somebody on that road would, and yield what the commands say."""
 
     def wrong(*words: str, status: int = 2) -> str:
-        said = comity(*words, status=status)
+        said = run_comity(*words, status=status)
         return said.output + said.errors
 
     init = ("node", "init", "--listen", address, "--member")
-    comity(*init, "clinic-north.example", "north")
+    run_comity(*init, "clinic-north.example", "north")
     yield wrong(*init, "clinic-north.example", "north")
-    comity(*init, "clinic-east.example", "east")
-    comity("policy", "template", "site")
+    run_comity(*init, "clinic-east.example", "east")
+    run_comity("policy", "template", "site")
     yield wrong("node", "start", "--home", "north")
-    comity("coalition", "new", "--home", "north", "--name", "study", "--card", "north/card.toml", *TEMPLATE)
+    run_comity(
+        "coalition", "new", "--home", "north", "--name", "study", "--card", "north/card.toml", *TEMPLATE
+    )
     yield wrong("coalition", "join", "coalition.toml", "--home", "north", "--fingerprint", "abc")
     yield wrong("coalition", "join", "coalition.toml", "--home", "north", "--fingerprint", "0" * 64, status=1)
-    comity("coalition", "join", "coalition.toml", "--home", "north")
+    run_comity("coalition", "join", "coalition.toml", "--home", "north")
     yield wrong("node", "start", "--home", "north")
     yield wrong("node", "status", "--home", "east", status=3)
     yield wrong("coalition", "admit", "north/card.toml", "--home", "north")
@@ -84,19 +86,21 @@ def mistakes(address: str) -> Iterator[str]:
     yield wrong("coalition", "merge", "next.toml")
     yield wrong("coalition", "join", "next.toml", "--home", "east", status=1)
     yield wrong("coalition", "sign", "next.toml", "--home", "nowhere")
-    comity(*init, "clinic-east.example", "east-anew")
+    run_comity(*init, "clinic-east.example", "east-anew")
     yield wrong("coalition", "sign", "next.toml", "--home", "east-anew")
 
 
 def test_a_newcomer_is_shown_all_rules_before_it_signs_and_a_member_what_changes(place: Path) -> None:
     for name in ("north", "east"):
-        comity("node", "init", "--member", f"clinic-{name}.example", "--listen", "127.0.0.1:4101", name)
-    comity("policy", "template", "site")
-    comity("coalition", "new", "--home", "north", "--name", "study", "--card", "north/card.toml", *TEMPLATE)
-    comity("coalition", "join", "coalition.toml", "--home", "north")
-    comity("coalition", "admit", "east/card.toml", "--home", "north")
+        run_comity("node", "init", "--member", f"clinic-{name}.example", "--listen", "127.0.0.1:4101", name)
+    run_comity("policy", "template", "site")
+    run_comity(
+        "coalition", "new", "--home", "north", "--name", "study", "--card", "north/card.toml", *TEMPLATE
+    )
+    run_comity("coalition", "join", "coalition.toml", "--home", "north")
+    run_comity("coalition", "admit", "east/card.toml", "--home", "north")
     shown = {
-        name: comity("coalition", "sign", "next.toml", "--home", name, "--out", f"{name}.toml").output
+        name: run_comity("coalition", "sign", "next.toml", "--home", name, "--out", f"{name}.toml").output
         for name in ("north", "east")
     }
     assert all("+ member clinic-east.example" in said for said in shown.values())

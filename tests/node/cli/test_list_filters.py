@@ -6,7 +6,7 @@ import pytest
 
 from comity.node.cli.terminal.listing import build_list_filter
 from comity.node.cli.terminal.options import ListOptions
-from command_line import commands
+from command_line import get_root_command
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_outcome_accepts_the_displayed_status_and_the_json_value(displayed: str,
 
 def test_outcome_help_is_specific_to_each_command() -> None:
     def get_outcome_help(group: str) -> str:
-        parameters = commands().commands[group].commands["list"].params
+        parameters = get_root_command().commands[group].commands["list"].params
         return str(next(parameter.help for parameter in parameters if parameter.name == "outcome"))
 
     assert "`active`" in get_outcome_help("credential")

@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from command_line import comity
-from houses import make_member
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import create_member
+from memory_coalition import NORTH, SOUTH
 
 POLICY = f"""\
 rules = "policy.cedar"
@@ -54,8 +54,8 @@ def found(place: Path, *models: dict[str, Any], policy: str = POLICY) -> list[tu
     """The differences for a project of the north, as code, line, model and column."""
     home = place / "clinic-north"
     if not home.exists():
-        make_member(place, NORTH)
-    said = comity(*write(place, *models, policy=policy), "--home", home, "--json").json
+        create_member(place, NORTH)
+    said = run_comity(*write(place, *models, policy=policy), "--home", home, "--json").json
     assert (said["dbt"]["member"], said["warnings"]) == (NORTH, len(said["names"]))
     return [(each["code"], each["line"], each["model"], each["model_column"]) for each in said["names"]]
 
@@ -110,8 +110,8 @@ def test_a_replacement_that_changes_a_declared_type_is_named(place: Path) -> Non
             ' coarser(columns=born|since, to=year)")'
             ' forbid(principal, action == Action::"materialize", resource in DataClass::"raw");'
         )
-    make_member(place, NORTH)
-    said = comity(*words, "--home", place / "clinic-north", "--json").json["names"]
+    create_member(place, NORTH)
+    said = run_comity(*words, "--home", place / "clinic-north", "--json").json["names"]
     assert sorted(each["model_column"] for each in said if each["code"] == "type_changes") == ["born", "id"]
 
 
@@ -123,11 +123,11 @@ def test_a_column_of_counts_under_a_rule_that_counts_rows_is_named(place: Path) 
     )
     counts = model("stg_orders", {"id": {}, "patients": {"data_type": "bigint"}}, schema="staging")
     texts = model("stg_names", {"id": {}, "patients": {"data_type": "varchar"}}, schema="staging")
-    make_member(place, NORTH)
+    create_member(place, NORTH)
     words = write(place, counts, texts)
     with (place / "policy.cedar").open("a") as rules:
         rules.write(obliged)
-    said = comity(*words, "--home", place / "clinic-north", "--json").json
+    said = run_comity(*words, "--home", place / "clinic-north", "--json").json
     assert [(each["code"], each["model"], each["model_column"]) for each in said["names"]] == [
         ("rows_counted", "model.shop.stg_orders", "patients")
     ]
@@ -145,7 +145,7 @@ def test_patterns_for_dbt_that_match_no_model_are_named(place: Path) -> None:
     assert found(place, ORDERS | {"config": {}}, STAGED, policy=policy)[-3:] == [
         ("dbt_pattern_unmatched", line, "", "") for line in (3, 6, 9)
     ]
-    said = comity(*write(place, ORDERS, STAGED, policy=policy), "--home", place / "clinic-north").output
+    said = run_comity(*write(place, ORDERS, STAGED, policy=policy), "--home", place / "clinic-north").output
     for hint in (
         "did you mean */orders?",
         "remove the entry if the model no longer exists",
@@ -158,8 +158,8 @@ def test_patterns_for_dbt_that_match_no_model_are_named(place: Path) -> None:
 def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
     """Without a home the first card says whose project it is. Without a card, domains do not count."""
     words = write(place, model("orders", **stating("health")), STAGED)
-    card = make_member(place, NORTH).card
-    said = comity(*words, "--card", card).output
+    card = create_member(place, NORTH).card
+    said = run_comity(*words, "--card", card).output
     assert (
         f"{place}/policy.toml:7:1: warning: assets[1].data_class: model.shop.orders is "
         "classified as health in dbt, but as "
@@ -168,14 +168,14 @@ def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
     assert f"Compared 2 tables from the dbt project, treated as assets that belong to {NORTH}." in said
     assert (
         "model.shop.orders is classified as health in dbt, but as other in this policy"
-        in comity(*words).output
+        in run_comity(*words).output
     )
-    comity(*words, "--strict", status=1)
+    run_comity(*words, "--strict", status=1)
 
 
 def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
     words = write(place, model("orders", meta={"comity": {"dataclass": "health"}}))
-    said = comity(*words, status=2).errors
+    said = run_comity(*words, status=2).errors
     assert "meta.comity for model.shop.orders" in said
     manifest = place / "shop/target/manifest.json"
     for text, problem in (
@@ -184,12 +184,14 @@ def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
         ("[]", "Invalid dbt manifest"),
     ):
         manifest.write_text(text)
-        said = comity(*words, status=2).errors
+        said = run_comity(*words, status=2).errors
         assert str(manifest) in said
         assert problem in said
     manifest.unlink()
-    assert f"Run `dbt parse` in {place}/shop" in comity(*words, status=2).errors
-    assert "only rules" in comity("policy", "lint", place / "policy.cedar", "--dbt", place, status=2).errors
+    assert f"Run `dbt parse` in {place}/shop" in run_comity(*words, status=2).errors
+    assert (
+        "only rules" in run_comity("policy", "lint", place / "policy.cedar", "--dbt", place, status=2).errors
+    )
 
 
 def test_lint_names_what_is_left_open(place: Path) -> None:
@@ -206,8 +208,8 @@ def test_lint_names_what_is_left_open(place: Path) -> None:
         model("other", {"Email": {}}, schema="staging"),
         policy=POLICY + 'columns = { email = "plain" }\n',
     )
-    make_member(place, NORTH)
-    said = comity(*words, "--home", place / "clinic-north", "--strict", "--json").json
+    create_member(place, NORTH)
+    said = run_comity(*words, "--home", place / "clinic-north", "--strict", "--json").json
     assert sorted((each["asset"].removeprefix(NORTH), *each["columns"]) for each in said["left_open"]) == [
         ("*/**",),
         ("*/report", "email"),
@@ -216,7 +218,7 @@ def test_lint_names_what_is_left_open(place: Path) -> None:
         ("/staging/other", "Email"),
         ("/staging/renamed", "phone"),
     ]
-    assert f"these columns are unclassified: Email (contact in {NORTH}/orders)" in comity(*words).output
+    assert f"these columns are unclassified: Email (contact in {NORTH}/orders)" in run_comity(*words).output
 
 
 def test_a_plain_column_passes_no_class_on(place: Path) -> None:
@@ -225,5 +227,5 @@ def test_a_plain_column_passes_no_class_on(place: Path) -> None:
     words = write(place, model("report", {"email": {}}), below, policy=policy)
     assert not {"/outside", "/report"} & {
         gap["asset"].removeprefix(NORTH)
-        for gap in comity(*words, "--home", make_member(place, NORTH).path, "--json").json["left_open"]
+        for gap in run_comity(*words, "--home", create_member(place, NORTH).path, "--json").json["left_open"]
     }

@@ -14,7 +14,7 @@ from comity.node.coalition.initial_policy import (
 from comity.node.coalition.policy_project_comparison import ProjectComparison
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.sql_tracing.selected_columns import find_selected_columns
-from command_line import comity
+from command_line import run_comity
 
 PEOPLE = ProjectAsset("people", columns=["email", "ward"])
 
@@ -52,7 +52,7 @@ def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallba
 def test_large_proposal_is_summarized(tmp_path):
     outputs = [f"external/t{number}" for number in range(110)]
     (tmp_path / "job.py").write_text(f"with comity.step(outputs={outputs}):\n    pass\n")
-    output = comity("policy", "template", tmp_path / "comity", "--scripts", tmp_path, "--closed").output
+    output = run_comity("policy", "template", tmp_path / "comity", "--scripts", tmp_path, "--closed").output
     assert "Proposed 110 exports" in output
     assert len(output.splitlines()) < 12
 
@@ -107,7 +107,7 @@ def test_a_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
     )
     assert lint(read_policy(file)) == {}
     assert "still exists" in lint(read_policy(file), export)["column_undecided"]
-    comity("policy", "lint", file, "--strict")
+    run_comity("policy", "lint", file, "--strict")
 
 
 @pytest.mark.parametrize(
@@ -133,8 +133,8 @@ def test_lint_loads_every_code_location(tmp_path):
     (tmp_path / "a.py").write_text(asset.format([], "people"))
     (tmp_path / "b.py").write_text(asset.format(["people"], "partner_people"))
     command = ("policy", "lint", tmp_path / "comity/policy.toml", "--dagster", tmp_path, "--strict")
-    stale, unclassified = comity(*command, "--json", status=1).json["names"]
+    stale, unclassified = run_comity(*command, "--json", status=1).json["names"]
     assert "renamed to partner_people" in stale["hint"]
     assert unclassified["message"].startswith("partner_people has no policy entry")
     (tmp_path / "b.py").write_text("import missing_package")
-    assert "b.py did not load" in comity(*command, status=2).errors
+    assert "b.py did not load" in run_comity(*command, status=2).errors

@@ -13,8 +13,8 @@ from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.protocol.serialization.toml_document import parse_toml
-from studies import NORTH, policy, studies
-from warehouse_clinic import step
+from study_coalitions import NORTH, build_policy_toml, run_study_harness
+from warehouse_clinic import open_step
 
 ROWS = range(60)
 PEOPLE = pd.DataFrame(
@@ -29,7 +29,7 @@ NAMES = '# Our own names\n[column_classes.outgoing]\npersonal = ["*email"]\n'
 
 
 def run(node, name):
-    with step(node, outputs=[name], store=node.home / "data") as block:
+    with open_step(node, outputs=[name], store=node.home / "data") as block:
         block.write(name, PEOPLE)
     return list(block.versions[0].columns)
 
@@ -37,11 +37,11 @@ def run(node, name):
 @pytest.fixture
 def project():
     """A node under an open policy, and the arguments of a review of its file."""
-    text = policy({"*/out/**": "outgoing", "*/**": "internal"}, more=NAMES)
-    with studies() as here:
+    text = build_policy_toml({"*/out/**": "outgoing", "*/**": "internal"}, more=NAMES)
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], text, PERSONAL_RULE)
-        file = here.site("home", text, PERSONAL_RULE) / "policy.toml"
+        here.create_coalition("home", [north], text, PERSONAL_RULE)
+        file = here.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml"
         yield north, file, ("policy", "review", "--policy", file)
 
 
@@ -51,18 +51,20 @@ def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
     file.write_text(before := f"\ufeff{file.read_text()}")
     (undecided,) = north.comity(*review, "--check", status=1)["undecided"]
     assert [column["decision"] for column in undecided["columns"]] == ["withhold", "withhold", "keep", "keep"]
-    assert "zorb" not in north.says(*review, status=1).lower()
+    assert "zorb" not in north.run_for_output(*review, status=1).lower()
     assert file.read_text() == before
-    north.says(*review, "--yes")
+    north.run_for_output(*review, "--yes")
     assert "# Our own names\n[column_classes]\n" in file.read_text()
     assert file.read_text().startswith("\ufeff")
     assert run(north, "out/wards") == ["ward", "days"]
-    assert "shownAs of north.example/out/wards was withheld" in north.says("why", "out/wards.shownAs")
-    assert "it is not in the export's allowlist" in north.says("why", "out/wards.other")
+    assert "shownAs of north.example/out/wards was withheld" in north.run_for_output(
+        "why", "out/wards.shownAs"
+    )
+    assert "it is not in the export's allowlist" in north.run_for_output("why", "out/wards.other")
     assert north.comity(*review, "--check")["undecided"] == []
     with pytest.raises(comity.WriteRefused, match="no policy entry says whether it is one"):
         run(north, "to_partner")
-    north.says(*review, "--yes")
+    north.run_for_output(*review, "--yes")
     assert run(north, "to_partner") == ["ward", "days"]
 
 
@@ -75,7 +77,7 @@ def test_a_person_changes_single_columns(project, monkeypatch):
         monkeypatch.setattr(options, "is_interactive", True)
     monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
-    printed = north.says(*review)
+    printed = north.run_for_output(*review)
     assert "Choose mask, keep_personal, or plain" in printed
     assert "no undecided column named nothing" in printed
     assert run(north, "out/wards") == ["email", "ward"]
@@ -86,17 +88,17 @@ def test_a_person_changes_single_columns(project, monkeypatch):
 def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(project):
     north, file, review = project
     run(north, "out/wards")
-    north.says(*review, "--yes")
+    north.run_for_output(*review, "--yes")
     with (
         pytest.raises(comity.WriteRefused),
-        step(north, outputs=["out/wards"], store=north.home / "data") as block,
+        open_step(north, outputs=["out/wards"], store=north.home / "data") as block,
     ):
         block.write("out/wards", PEOPLE.assign(ward="zorb@mail.example"))
-    assert "which stopped the last run" in north.says(*review, "--check", status=1)
+    assert "which stopped the last run" in north.run_for_output(*review, "--check", status=1)
     file.write_text(file.read_text().replace("\nkeep = [", '\nmask = ["ward"]\nkeep = ['))
-    assert "out/wards, but they are not active yet" in north.says(*review, "--check")
-    north.says(*review, "--yes")
-    assert "not active" not in north.says(*review, "--check")
+    assert "out/wards, but they are not active yet" in north.run_for_output(*review, "--check")
+    north.run_for_output(*review, "--yes")
+    assert "not active" not in north.run_for_output(*review, "--check")
 
 
 def test_a_new_entry_copies_the_wider_one_and_all_comments_stay():

@@ -6,10 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import make, released, solo, step, submit
-from audited import run
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    run_solo_node,
+    submit_step,
+)
+from audit_scenario import run_cli
 from comity.node.client import MaterializationRequest, StartRequest, WithheldData
-from world import NORTH, SOUTH
+from memory_coalition import NORTH, SOUTH
 
 pytestmark = pytest.mark.slow
 
@@ -47,14 +53,14 @@ def draft(place: Path, rules: str = RULES) -> Path:
 async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path) -> None:
     policy = draft(place)
     explain = ("intent", "explain", "--asset", "released", "--input", "patients", "--purpose", "care")
-    async with solo(place) as house:
-        assert "input_without_lineage" in (await run(house, *explain, "--json", status=1)).output
-        refused = (await run(house, *explain, "--policy", policy, "--json", status=1)).json
+    async with run_solo_node(place) as house:
+        assert "input_without_lineage" in (await run_cli(house, *explain, "--json", status=1)).output
+        refused = (await run_cli(house, *explain, "--policy", policy, "--json", status=1)).json
         assert refused["outcome"] == "refuse"
         assert refused["inputs_supposed"] == ["clinic-north.example/patients"]
         assert [cause["rule"] for cause in refused["causes"]] == ["no-health"]
         draft(place, RULES.replace('contains("health")', 'contains("other")'))
-        explained = await run(house, *explain, "--policy", policy)
+        explained = await run_cli(house, *explain, "--policy", policy)
         restricted = explained.output
         assert "assuming that these inputs are written first: clinic-north.example/patients" in restricted
         assert (
@@ -62,29 +68,31 @@ async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path
             in restricted
         )
         assert "the column stays looks like a count" in explained.errors
-        misspelled = await run(house, "intent", "explain", "--asset", "relesed", "--policy", policy)
+        misspelled = await run_cli(house, "intent", "explain", "--asset", "relesed", "--policy", policy)
         assert "No policy covers this step" in misspelled.output
         assert "asset relesed was not found in the draft; did you mean released?" in misspelled.errors
         # The input alone governs the step, so rules on the asset would not be asked.
-        slips = await run(house, *explain[:3], "relesed", *explain[4:], "--policy", policy)
+        slips = await run_cli(house, *explain[:3], "relesed", *explain[4:], "--policy", policy)
         assert "asset relesed was not found in the draft; did you mean released?" in slips.errors
-        unread = await run(house, *explain[:5], "pateints", "--purpose", "care", "--policy", policy)
+        unread = await run_cli(house, *explain[:5], "pateints", "--purpose", "care", "--policy", policy)
         assert "asset pateints was not found in the draft; did you mean patients?" in unread.errors
         # The policy in force stays as it was.
-        assert (await submit(house, step("plain/a"))).outcome == "execute"
-        wrong = await run(house, *explain, "--taxonomy", policy, status=2)
+        assert (await submit_step(house, build_step_request("plain/a"))).outcome == "execute"
+        wrong = await run_cli(house, *explain, "--taxonomy", policy, status=2)
         assert "--taxonomy requires --policy" in wrong.errors
 
 
 async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> None:
     policy = draft(place)
-    async with solo(place) as house:
-        nothing = await run(house, "policy", "test", policy)
+    async with run_solo_node(place) as house:
+        nothing = await run_cli(house, "policy", "test", policy)
         assert "Re-evaluated 0 past decisions: 0 would have been different." in nothing.output
-        await released(house)
+        await materialize_released_asset(house)
         for name in ("run-2", "run-3"):
-            await make(house, await submit(house, step("plain/a", run=name)), name.encode())
-        found = (await run(house, "policy", "test", policy, "--json", status=1)).json
+            await materialize_output(
+                house, await submit_step(house, build_step_request("plain/a", run=name)), name.encode()
+            )
+        found = (await run_cli(house, "policy", "test", policy, "--json", status=1)).json
         assert (found["judged"], found["others"], found["unjudged"]) == (4, 1, [])
         (difference,) = found["differences"]
         assert (difference["asset"], difference["decided"], difference["foreseen"]) == (
@@ -94,7 +102,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
         )
         assert "no-health" in [cause["rule"] for cause in difference["causes"]]
         assert "quasi-identifiers" in [cause["rule"] for cause in difference["causes_gone"]]
-        shown = (await run(house, "policy", "test", policy, status=1)).output
+        shown = (await run_cli(house, "policy", "test", policy, status=1)).output
         assert "Re-evaluated 4 past decisions: 1 would have been different." in shown
         assert "health_data" in shown
         # The draft has other columns.
@@ -102,18 +110,24 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
 
 
 async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         nothing = f"No row filter has removed any rows from the tables of {NORTH}.\n"
-        assert (await run(house, "withheld")).output.startswith(nothing)
-        partners = (await run(house, "withheld", f"{SOUTH}/released")).output
+        assert (await run_cli(house, "withheld")).output.startswith(nothing)
+        partners = (await run_cli(house, "withheld", f"{SOUTH}/released")).output
         assert (
             partners
             == f"Only the organization that writes {SOUTH}/released can see which rows were removed from it.\n"
         )
-        await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
-        answer = await submit(house, step("released", "patients", purpose="survival_study"))
+        await materialize_output(
+            house,
+            await submit_step(house, build_step_request("patients", purpose="survival_study")),
+            b"patients",
+        )
+        answer = await submit_step(
+            house, build_step_request("released", "patients", purpose="survival_study")
+        )
         (output,) = answer.outputs
-        started = await house.ask(
+        started = await house.call_api(
             lambda client: client.start_output(StartRequest(answer.intent, output.asset))
         )
         values = [str(value) for value in range(12)]
@@ -127,14 +141,14 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
             columns=output.columns,
             withheld=[WithheldData("min_group_rows", "inst", 20, values)],
         )
-        await house.ask(lambda client: client.record_materialization(form))
-        listed = (await run(house, "withheld", "released", "--json")).json
+        await house.call_api(lambda client: client.record_materialization(form))
+        listed = (await run_cli(house, "withheld", "released", "--json")).json
         assert listed["days"] == 30
         assert [(row["rows"], row["values"]) for row in listed["withheld"]] == [(20, values)]
-        shown = (await run(house, "withheld")).output
+        shown = (await run_cli(house, "withheld")).output
         assert "0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 2 more" in shown
         assert "Values are retained for 30 days" in shown
-        assert (await run(house, "withheld", "patients", "--json")).json["withheld"] == []
-        assert (await run(house, "withheld", "released@2026", "--json")).json["withheld"] == []
-        others = (await run(house, "withheld", "patients")).output
+        assert (await run_cli(house, "withheld", "patients", "--json")).json["withheld"] == []
+        assert (await run_cli(house, "withheld", "released@2026", "--json")).json["withheld"] == []
+        others = (await run_cli(house, "withheld", "patients")).output
         assert others.startswith("No row filter has removed any rows from patients.\n")

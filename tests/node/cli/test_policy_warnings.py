@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-import houses
-from api_calls import solo, step, submit
-from audited import run
+import in_process_nodes
+from api_calls import build_step_request, run_solo_node, submit_step
+from audit_scenario import run_cli
 from comity.node.cli.membership.coalition_output import print_draft_changes
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
@@ -18,9 +18,9 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.name_warnings import find_misspelled_patterns
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
-from command_line import comity
-from houses import make_member
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import create_member
+from memory_coalition import NORTH, SOUTH
 
 ROOT = Path(__file__).resolve().parents[3]
 UNI = "uni.example"
@@ -30,10 +30,12 @@ MEANT = "did you mean clinic-north.example/**?"
 
 @pytest.fixture
 def homes(place: Path) -> dict[str, NodeDirectory]:
-    comity("policy", "template", place / "site")
+    run_comity("policy", "template", place / "site")
     write(place, "*/patients", "*/**")
     ports = {NORTH: 4001, SOUTH: 4002, UNI: 4003}
-    return {member: make_member(place, member, listen=f"192.0.2.7:{port}") for member, port in ports.items()}
+    return {
+        member: create_member(place, member, listen=f"192.0.2.7:{port}") for member, port in ports.items()
+    }
 
 
 def write(place: Path, *patterns: str) -> Path:
@@ -53,7 +55,7 @@ def write(place: Path, *patterns: str) -> Path:
 
 def found(place: Path, homes: dict[str, NodeDirectory]) -> Any:
     """Found a coalition of two by the policy. Returns what its drafter was told."""
-    said = comity(
+    said = run_comity(
         *("coalition", "new", "--name", "study", "--home", homes[NORTH].path, "--json", "--force"),
         *("--card", homes[NORTH].card, "--card", homes[SOUTH].card),
         *("--taxonomy", place / "site/taxonomy.toml", "--policy", place / "site/policy.toml"),
@@ -77,26 +79,26 @@ def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
         ("coalition", "show", file),
         ("coalition", "sign", file, *south),
     ):
-        said = comity(*words).output
+        said = run_comity(*words).output
         assert f"{MISSPELT} [pattern_unmatched] ({MEANT})" in said, words
-    comity("policy", "lint", policy, *cards, "--strict", status=1)
-    comity("coalition", "join", file, *south)
-    assert MISSPELT in comity("policy", "lint", policy, *south).output
-    assert MISSPELT in comity("node", "doctor", "--home", homes[SOUTH].path, status=None).output
+    run_comity("policy", "lint", policy, *cards, "--strict", status=1)
+    run_comity("coalition", "join", file, *south)
+    assert MISSPELT in run_comity("policy", "lint", policy, *south).output
+    assert MISSPELT in run_comity("node", "doctor", "--home", homes[SOUTH].path, status=None).output
     write(place, "clinic-nord.example/**", "*/new")
-    published = comity("policy", "publish", policy, *south, "--out", place / "next.toml").output
+    published = run_comity("policy", "publish", policy, *south, "--out", place / "next.toml").output
     assert f"{policy}:3:1: warning: assets[0].pattern: {MISSPELT}" in published
 
 
 def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict[str, NodeDirectory]) -> None:
     policy = write(place, "clinic-nord.example/**", "*/**", "*/patients", "visits")
-    bare = comity("policy", "lint", policy, "--json").json
+    bare = run_comity("policy", "lint", policy, "--json").json
     assert [each["code"] for each in bare["names"]] == ["pattern_behind", "pattern_unmatched"]
     assert bare["members"] is None
-    assert "--card FILE" in comity("policy", "lint", policy).output
+    assert "--card FILE" in run_comity("policy", "lint", policy).output
     assert (
         "there is no"
-        not in comity("policy", "lint", policy, "--home", place / "none", status=2).output.lower()
+        not in run_comity("policy", "lint", policy, "--home", place / "none", status=2).output.lower()
     )
 
 
@@ -117,9 +119,9 @@ def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(
     # These are for assets to come.
     assert meant("*/orders_2025", "*/orders_2026", "*/marts/b", "*/new", "*/reports/*", "*/visits/**") == []
     for pattern in ("visits_clean", "Raw/visits"):
-        said = comity("policy", "lint", write(place, pattern), status=2).errors
+        said = run_comity("policy", "lint", write(place, pattern), status=2).errors
         assert f"did you mean */{pattern}?" in said
-    assert "did you mean" not in comity("policy", "lint", write(place, "*/monthly*"), status=2).errors
+    assert "did you mean" not in run_comity("policy", "lint", write(place, "*/monthly*"), status=2).errors
 
 
 async def test_policies_are_compared_with_the_assets_of_the_node(
@@ -129,11 +131,11 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
     policy = write(place, "*/plain/vists")
     found = DecisionTrialResponse(0, outdated=[OutdatedAsset(f"{NORTH}/plain/a", ["name"], [SOUTH])])
     monkeypatch.setattr(NodeClient, "reevaluate_decisions", lambda *_: found)
-    async with solo(place) as house:
-        await submit(house, step("plain/visits"))
+    async with run_solo_node(place) as house:
+        await submit_step(house, build_step_request("plain/visits"))
 
-        drafted = (await run(house, "policy", "publish", policy, "--out", place / "next.toml")).output
-        for text in ((await run(house, "policy", "lint", policy)).output, drafted):
+        drafted = (await run_cli(house, "policy", "publish", policy, "--out", place / "next.toml")).output
+        for text in ((await run_cli(house, "policy", "lint", policy)).output, drafted):
             assert "*/plain/vists doesn't match any asset known to the node" in text
             assert "did you mean */plain/visits?" in text
         assert f"{NORTH}/plain/a contains columns that this draft withholds: name" in drafted
@@ -146,21 +148,21 @@ def test_members_that_come_and_assets_that_will_be_are_no_mistake(
 ) -> None:
     policy = write(place, f"{NORTH}/raw/**", "*/later", f"{SOUTH}/**", "*/**")
     assert found(place, homes) == []
-    comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    comity("coalition", "join", place / "co.toml", "--home", homes[NORTH].path)
+    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
+    run_comity("coalition", "join", place / "co.toml", "--home", homes[NORTH].path)
     # The rules for a newcomer come first; its card says that it is meant.
     write(place, f"{UNI}/**", "*/**")
     words = ("policy", "publish", policy, "--home", homes[NORTH].path, "--json", "--force", "--out")
-    (told,) = comity(*words, place / "next.toml").json["warnings"]
+    (told,) = run_comity(*words, place / "next.toml").json["warnings"]
     assert f"{UNI}/** does not match the assets of any member" in told["message"]
-    again = comity(*words, place / "next.toml", "--card", homes[UNI].card).json["warnings"]
+    again = run_comity(*words, place / "next.toml", "--card", homes[UNI].card).json["warnings"]
     assert [each["code"] for each in again] == ["draft_replaced"]
-    comity("coalition", "sign", place / "next.toml", "--home", homes[SOUTH].path)
-    comity("coalition", "join", place / "next.toml", "--home", homes[NORTH].path)
+    run_comity("coalition", "sign", place / "next.toml", "--home", homes[SOUTH].path)
+    run_comity("coalition", "join", place / "next.toml", "--home", homes[NORTH].path)
     admitted = ("coalition", "admit", homes[UNI].card, "--home", homes[NORTH].path, "--json", "--out")
-    warnings = comity(*admitted, place / "more.toml").json["warnings"]
+    warnings = run_comity(*admitted, place / "more.toml").json["warnings"]
     assert not [each for each in warnings if each["code"].startswith("pattern")]
-    assert comity("coalition", "show", place / "more.toml", "--json").json["warnings"] == []
+    assert run_comity("coalition", "show", place / "more.toml", "--json").json["warnings"] == []
 
 
 def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
@@ -171,7 +173,7 @@ def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
     rules.write_text(rules.read_text().replace("permit", '@mode("refuse") @reason("r") forbid'))
     found(place, homes)
     for words in (("show", place / "co.toml"), ("sign", place / "co.toml", "--home", homes[SOUTH].path)):
-        said = comity("coalition", *words).output
+        said = run_comity("coalition", *words).output
         assert "warning: no rule permits `materialize`, so every step is refused" in said
         assert (
             "2 more warnings not shown. To see all warnings, run:\n  comity coalition show FILE --json"
@@ -185,12 +187,12 @@ def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one
 ) -> None:
     found(place, homes)
     north = ("--home", homes[NORTH].path)
-    comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    comity("coalition", "join", place / "co.toml", *north)
+    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
+    run_comity("coalition", "join", place / "co.toml", *north)
     found(place, homes)
     before = (place / "co.toml").read_bytes()
     for word in ("sign", "join"):
-        said = comity("coalition", word, place / "co.toml", *north, status=2).errors
+        said = run_comity("coalition", word, place / "co.toml", *north, status=2).errors
         assert "This node already belongs to another coalition named" in said
     assert (place / "co.toml").read_bytes() == before
 
@@ -200,8 +202,8 @@ def test_an_owners_rules_are_held_against_what_is_in_force(
 ) -> None:
     write(place, "*/patients")
     found(place, homes)
-    comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    comity("coalition", "join", place / "co.toml", "--home", homes[NORTH].path)
+    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
+    run_comity("coalition", "join", place / "co.toml", "--home", homes[NORTH].path)
     rules, out = place / "own.cedar", place / "own.record"
     permits = (place / "site/policy.cedar").read_text()
     forbid = (
@@ -211,23 +213,23 @@ def test_an_owners_rules_are_held_against_what_is_in_force(
     options = ("--rules", rules, "--home", homes[NORTH].path, "--strict", "--out", out)
     words = ("owner-policy", "publish", "--consent", "class0=live", *options)
     rules.write_text(forbid % "clas0")
-    said = comity(*words, status=2).errors
+    said = run_comity(*words, status=2).errors
     assert "unknown name `clas0` (class0?)" in said
     # Rules that only forbid permit nothing.
     assert "no rule permits `materialize`, so every step is refused" in said
     assert not out.exists()
     rules.write_text(permits + forbid % "class0")
-    assert comity(*words).errors == ""
+    assert run_comity(*words).errors == ""
 
 
 async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
 
         async def errors(*words: object) -> str:
-            return (await run(house, *words)).errors
+            return (await run_cli(house, *words)).errors
 
         await errors("transition", "publish", "--asset", f"{NORTH}/released")
-        (row,) = await house.ask(NodeClient.list_transitions, "reader")
+        (row,) = await house.call_api(NodeClient.list_transitions, "reader")
         assert "already been withdrawn" not in await errors("transition", "withdraw", row["transition"])
         assert "has already been withdrawn" in await errors("transition", "withdraw", row["transition"])
         assert f"did you mean {NORTH}?" in await errors(
@@ -237,7 +239,7 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
 
 
 async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         for words, message in {
             ("decision", "list", "--class", "helth"): "did you mean health?",
             ("credential", "list", "--class", "data-stewart"): "did you mean data-steward?",
@@ -250,9 +252,11 @@ async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> Non
             ("withheld", "relesed"): "did you mean released?",
             ("decision", "list", "--class", "health", "--asset", "released", "--outcome", "refuse"): "",
         }.items():
-            errors = (await run(house, *words)).errors
+            errors = (await run_cli(house, *words)).errors
             assert message in errors if message else errors == "", words
-        output = (await run(house, "intent", "list", "--outcome", "refuse", "--since", "2026-01-31")).output
+        output = (
+            await run_cli(house, "intent", "list", "--outcome", "refuse", "--since", "2026-01-31")
+        ).output
         assert output == "No intents.\nThe list is filtered by --since 2026-01-31 --outcome refuse.\n"
 
 
@@ -262,7 +266,7 @@ def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
         '@id("small") @mode("restrict") @reason("few") @obliges("min_group_rows(rows=3)")\n'
         'forbid (principal, action == Action::"materialize", resource);'
     )
-    said = comity("policy", "lint", rules).output
+    said = run_comity("policy", "lint", rules).output
     assert (
         "small, for the assets it matches: filter out groups with fewer than 3 rows, grouped by `rows_by`;"
         in said
@@ -272,20 +276,20 @@ def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
 
 
 def test_our_own_policies_are_clean(place: Path) -> None:
-    comity("policy", "template", place / "site")
+    run_comity("policy", "template", place / "site")
     for folder in (ROOT / "scripts/demo_main/site", place / "site"):
         words = ("policy", "lint", folder / "policy.toml", "--taxonomy", folder / "taxonomy.toml", "--strict")
-        assert "0 errors, 0 warnings." in comity(*words).output
+        assert "0 errors, 0 warnings." in run_comity(*words).output
 
 
 def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "comity.node.cli.membership.draft_consequences.describe_newly_shared_assets", lambda *_: ["Shared."]
     )
-    home = houses.found(place, (NORTH,))[NORTH]
-    comity("policy", "template", place / "new")
+    home = in_process_nodes.create_coalition(place, (NORTH,))[NORTH]
+    run_comity("policy", "template", place / "new")
     words = ("policy", "publish", place / "new/policy.toml", "--home", home.path)
-    assert "Shared." in comity(*words, "--out", place / "next.toml").output
+    assert "Shared." in run_comity(*words, "--out", place / "next.toml").output
 
 
 def test_a_signer_sees_the_changed_ways_of_a_purpose(capsys) -> None:

@@ -5,30 +5,34 @@ import pytest
 
 import comity
 from comity.node.coalition.entry_settings import PERSONAL_RULE
-from studies import NORTH, policy, studies
-from warehouse_clinic import step
+from study_coalitions import NORTH, build_policy_toml, run_study_harness
+from warehouse_clinic import open_step
 
 
 @pytest.mark.slow
 def test_the_review_exempts_only_boolean_flags_and_they_are_still_searched():
     names = '[column_classes]\npersonal = ["*email", "*diagnosis", "has_phone"]\n'
     entries = {"*/flags": 'outgoing\nkeep = ["days", "has_email"]', "*/**": "internal"}
-    text = 'closed = ["outgoing"]\n' + policy(entries, more=names)
+    text = 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=names)
     flags = dict.fromkeys(("has_email", "isValidEmail", "has_phone", "has_diagnosis"), True)
     table = pd.DataFrame({"days": [1, 2], **flags, "has_work_email": "text"})
-    with studies() as here:
+    with run_study_harness() as here:
         north = here.member(NORTH)
-        here.found("home", [north], text, PERSONAL_RULE)
+        here.create_coalition("home", [north], text, PERSONAL_RULE)
 
         def export(rows):
-            with step(north, outputs=["flags"], store=north.home / "data") as block:
+            with open_step(north, outputs=["flags"], store=north.home / "data") as block:
                 block.write("flags", rows)
             return list(block.versions[0].columns)
 
         with pytest.raises(comity.StepError, match="boolean flag"):
             export(table)
-        output = north.says(
-            "policy", "review", "--yes", "--policy", here.site("home", text, PERSONAL_RULE) / "policy.toml"
+        output = north.run_for_output(
+            "policy",
+            "review",
+            "--yes",
+            "--policy",
+            here.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml",
         )
         assert "values are scanned either way" in output
         assert export(table) == ["days", "has_email", "isValidEmail"]

@@ -7,32 +7,32 @@ import time
 from pathlib import Path
 from typing import Any
 
-from api_calls import make, solo, step, submit
-from audited import run
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
+from audit_scenario import run_cli
 from comity.node.client import VerificationRequest
 from comity.node.node_dir.worker_tokens import issue_worker_token, list_tokens
-from command_line import Said
-from houses import RunningHouse
-from world import NORTH
+from command_line import CommandResult
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH
 
 
-async def typed(house: RunningHouse, *words: object, status: int = 0) -> Said:
-    return await run(house, "preview", *words, status=status)
+async def typed(house: InProcessNode, *words: object, status: int = 0) -> CommandResult:
+    return await run_cli(house, "preview", *words, status=status)
 
 
 async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         assert "no steps have been submitted" in (await typed(house, "accept", "pr-1", status=2)).errors
         begin = ("start", "pr-1", "--class", "data-steward", "--asset", "**", "--json")
         started = (await typed(house, *begin)).json
         assert started["not_after"] <= time.time() + 72 * 3_600
         assert started["warnings"] == []
         await typed(house, "start", "pr-1", "--class", "data-steward", "--hours", "73", status=2)
-        form: Any = functools.partial(step, credential="preview/pr-1")
-        answer = await submit(house, form("plain/a"))
+        form: Any = functools.partial(build_step_request, credential="preview/pr-1")
+        answer = await submit_step(house, form("plain/a"))
         assert (answer.outcome, answer.apart) == ("execute", "preview/pr-1")
         assert "plain/a was not materialized" in (await typed(house, "accept", "pr-1", status=2)).errors
-        await make(house, answer, b"a")
+        await materialize_output(house, answer, b"a")
         # This step has not measured its code.
         assert (
             "did not record measurements of their code"
@@ -45,12 +45,14 @@ async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Pat
 
 
 async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         for name in ("pr-1", "pr-2"):
             await typed(house, "start", name, "--class", "data-steward")
             issue_worker_token(house.home, f"worker-{name}", (f"{NORTH}/**",), f"preview/{name}", 0, 2**40)
-        waits = await submit(house, step("pooled", credential="preview/pr-1", wait_s=0))
-        stays = await submit(house, step("pooled", run="run-2", credential="preview/pr-2", wait_s=0))
+        waits = await submit_step(house, build_step_request("pooled", credential="preview/pr-1", wait_s=0))
+        stays = await submit_step(
+            house, build_step_request("pooled", run="run-2", credential="preview/pr-2", wait_s=0)
+        )
         own = place / "own"
         for file in ("a", ".apart/preview/pr-1/a", ".apart/preview/pr-2/a", ".apart/isolated/a"):
             (own / file).parent.mkdir(parents=True, exist_ok=True)
@@ -60,12 +62,12 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
         assert [token.name for token in list_tokens(house.home)] == ["worker-pr-2"]
         left = sorted(str(file.relative_to(own)) for file in own.rglob("*") if file.is_file())
         assert left == [".apart/isolated/a", ".apart/preview/pr-2/a", "a"]
-        found = await house.ask(lambda client: client.list_intents(), "reader")
+        found = await house.call_api(lambda client: client.list_intents(), "reader")
         assert {each["intent"]: each["standing"] for each in found} == {
             waits.intent: "withdrawn",
             stays.intent: "deferred",
         }
-        held = await house.ask(lambda client: client.list_credentials(), "reader")
+        held = await house.call_api(lambda client: client.list_credentials(), "reader")
         assert {each["realms"][0]: each["state"] for each in held} == {
             "production": "in force",
             "preview/pr-1": "revoked",
@@ -84,13 +86,13 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
 
 
 async def test_a_preview_in_which_a_check_failed_has_not_passed(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         await typed(house, "start", "pr-1", "--class", "data-steward")
-        answer = await submit(house, step("plain/a", credential="preview/pr-1"))
-        await make(house, answer, b"a")
-        made = (await house.ask(lambda client: client.get_explanation(answer.intent), "reader"))["intents"][
-            0
-        ]["work"][-1]
+        answer = await submit_step(house, build_step_request("plain/a", credential="preview/pr-1"))
+        await materialize_output(house, answer, b"a")
+        made = (await house.call_api(lambda client: client.get_explanation(answer.intent), "reader"))[
+            "intents"
+        ][0]["work"][-1]
         failed = VerificationRequest(made["record"], "failed")
-        await house.ask(lambda client: client.publish_verification(failed), "operator")
+        await house.call_api(lambda client: client.publish_verification(failed), "operator")
         assert "preview/pr-1 has not passed: " in (await typed(house, "accept", "pr-1", status=2)).errors

@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace as replace_fields
 from rich.console import Console
 
-from api_calls import equip, make, step, submit
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.cli.membership.coalition_proposals import print_proposals
 from comity.node.cli.membership.draft_consequences import _describe_departure_effects
@@ -22,21 +22,21 @@ from comity.node.clock import DAY_S
 from comity.node.coalition.epoch_proposals import _list_awaited_members, _summarize_epoch_changes
 from comity.protocol.bodies.governance import Prepare
 from comity.protocol.serialization.identifiers import sha256
-from command_line import Said, comity
-from houses import DEADLINE_S, RunningHouse, found, make_member
-from nodes import still
-from page_visits import pair
-from waiting import Wait
-from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
+from command_line import CommandResult, run_comity
+from in_process_nodes import DEADLINE_S, InProcessNode, create_coalition, create_member
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
+from waiting import PollTimer
+from web_ui_actions import run_members_with_web_ui
 
 
-async def run(house: RunningHouse, *words: object, status: int = 0) -> Said:
+async def run(house: InProcessNode, *words: object, status: int = 0) -> CommandResult:
     words = ("coalition", *words, "--home", house.home.path)
-    return await trio.to_thread.run_sync(lambda: comity(*words, status=status))
+    return await trio.to_thread.run_sync(lambda: run_comity(*words, status=status))
 
 
 async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(place: Path) -> None:
-    async with pair(place) as houses:
+    async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         file = place / "leave.toml"
         await run(north, "leave", "--out", file)
@@ -66,14 +66,18 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
 
 @pytest.mark.slow
 async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_that_sign(place: Path) -> None:
-    async with pair(place) as houses:
+    async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
-        await equip(south)
-        await make(north, await submit(north, step("plain/a")), b"a")
-        await make(south, await submit(south, step("plain/b", f"{NORTH}/plain/a")), b"b")
-        wait = Wait(DEADLINE_S)
-        while not (await north.ask(lambda client: client.get_departure_impact(NORTH), "reader"))["shared"]:
-            await wait.let_run()
+        await publish_automation_credential(south)
+        await materialize_output(north, await submit_step(north, build_step_request("plain/a")), b"a")
+        await materialize_output(
+            south, await submit_step(south, build_step_request("plain/b", f"{NORTH}/plain/a")), b"b"
+        )
+        wait = PollTimer(DEADLINE_S)
+        while not (await north.call_api(lambda client: client.get_departure_impact(NORTH), "reader"))[
+            "shared"
+        ]:
+            await wait.pause_async()
         file = place / "leave.toml"
         left = (await run(north, "leave", "--out", file)).output
         assert f"Your consent is required to use 1 asset written by other members: {SOUTH}/plain/b." in left
@@ -82,15 +86,17 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
 
 
 async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning(place: Path) -> None:
-    async with pair(place) as houses:
+    async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         file = place / "leave.toml"
         await run(north, "leave", "--out", file)
         draft = (await run(north, "propose", file, "--json")).json["draft"]
         await run(north, "withdraw", draft)
-        wait = Wait(DEADLINE_S)
-        while [row["state"] for row in await south.ask(NodeClient.list_proposals, "reader")] != ["withdrawn"]:
-            await wait.let_run()
+        wait = PollTimer(DEADLINE_S)
+        while [row["state"] for row in await south.call_api(NodeClient.list_proposals, "reader")] != [
+            "withdrawn"
+        ]:
+            await wait.pause_async()
         for house in (north, south):
             said = await run(house, "propose", file, status=2)
             assert "nothing to propose, because the proposal was withdrawn" in said.errors
@@ -108,7 +114,7 @@ async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member
     """Each of both would have signed its own draft, and nobody signs two."""
     # A refresh would delete the copied file, because the node knows no such proposal.
     monkeypatch.setattr("comity.node.periodic_tasks.sync_proposal_files", lambda *_: [])
-    async with pair(place) as houses:
+    async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         first, second = place / "first.toml", place / "second.toml"
         await run(north, "leave", "--out", first)
@@ -173,29 +179,29 @@ def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
 
 
 def test_the_file_of_a_proposal_that_is_over_is_missed_with_the_reason(place: Path) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     over = home.proposals / "0f2eff000b991ce5.toml"
     for words in (("show", over), ("sign", over, "--yes")):
-        said = comity("coalition", *words, "--home", home.path, status=2).errors
+        said = run_comity("coalition", *words, "--home", home.path, status=2).errors
         assert "This proposal is no longer open" in said
 
 
 def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     site, following = place / "site", place / "next.toml"
-    comity("policy", "template", site)
-    comity("policy", "publish", site / "policy.toml", "--home", home.path, "--out", following)
-    said = comity("coalition", "propose", following, "--home", home.path, status=2).errors
+    run_comity("policy", "template", site)
+    run_comity("policy", "publish", site / "policy.toml", "--home", home.path, "--out", following)
+    said = run_comity("coalition", "propose", following, "--home", home.path, status=2).errors
     wanted = f"comity coalition join {following} --home {home.path}"
     assert wanted in said
-    comity(*wanted.split()[1:])
-    said = comity("coalition", "propose", following, "--home", home.path, status=2).errors
+    run_comity(*wanted.split()[1:])
+    said = run_comity("coalition", "propose", following, "--home", home.path, status=2).errors
     assert "does not contain a draft. Create one" in said
 
 
 def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
-    world = World()
-    core = still(world, NORTH)
+    world = MemoryCoalition()
+    core = create_standalone_core(world, NORTH)
     before = core.record_set.epoch.body
     (old,) = (core.record_set.find_by_body_digest("policy", digest) for digest in before.policies)
     assert old is not None
@@ -233,12 +239,14 @@ def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
 
 
 def test_members_whose_nodes_a_ballot_waits_for_are_named() -> None:
-    world = World(ballots=True)
+    world = MemoryCoalition(ballots=True)
     holdings, body = world[NORTH].holdings, Prepare(NO_SALT, world.genesis.id, 0, sha256(b"X"))
     awaited = []
     for name in (NORTH, SOUTH, BOARD):
         awaited.append(_list_awaited_members(holdings.newest_epoch, holdings.ballots))
         node = replace(world[name].node, authority=None)
-        world.tell(node.create_record("prepare", body, START, subject=(body.epoch,)), only=(NORTH,))
+        world.distribute_records(
+            node.create_record("prepare", body, START, subject=(body.epoch,)), only=(NORTH,)
+        )
     awaited.append(_list_awaited_members(holdings.newest_epoch, holdings.ballots))
     assert [set(each) for each in awaited] == [set(), {SOUTH, INSTITUTE, BOARD}, {INSTITUTE, BOARD}, set()]

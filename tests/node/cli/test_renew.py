@@ -11,19 +11,28 @@ from pathlib import Path
 import pytest
 import trio
 
-from agents import configure
+from agents import update_node_config
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import authenticate_worker_token, issue_worker_token
 from comity.node.notify.health_changes import PERSISTENT_AFTER_S, HealthChangeDetector
 from comity.node.signing.context import now
-from command_line import comity
-from metrics_read import scraped
-from moved_clock import MovedClock
-from receivers import receiver
-from sealed_study import in_clear, sealed_study
-from studies import BASE, INSTITUTE, NORTH, backup, eventually, policy, restore, studies
+from command_line import run_comity
+from http_receiver import run_receiver
+from metrics_scraper import scrape_metrics
+from sealed_study import create_sealed_study, find_unencrypted_files
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    BASE,
+    INSTITUTE,
+    NORTH,
+    back_up_node,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow
 SUPPORT = Path(__file__).parents[2] / "support"
@@ -40,26 +49,26 @@ AUTOMATION = (
 
 @pytest.fixture
 def clock(monkeypatch):
-    return MovedClock(monkeypatch)
+    return ShiftedClock(monkeypatch)
 
 
 @pytest.fixture
 def here(clock):
-    with studies(expected=["coalition_out"]) as here:
+    with run_study_harness(expected=["coalition_out"]) as here:
         yield here
 
 
 @pytest.fixture
 def north(here):
     north = here.member(NORTH)
-    here.found("home", [north], policy({"*/**": "internal"}))
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
     return north
 
 
 def person(member, name, *more, kind="person"):
     key = member.home.parent / name.replace("/", "-")
     if not key.exists():
-        comity("key", "new", key)
+        run_comity("key", "new", key)
     options = ("--subject", name, "--kind", kind, "--class", "officer", "--public", f"{key}.pub.json")
     return member.comity("credential", "issue", *options, *more)["record"], key
 
@@ -90,7 +99,7 @@ def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewa
     assert (first := ends())["credential"] == first["certificate"]
     assert renewed(north) == {}
     clock.day = 340
-    assert "Nothing was changed" in north.says("renew", status=1)
+    assert "Nothing was changed" in north.run_for_output("renew", status=1)
     assert ends() == first
     assert len(renewed(north)) == 2
     assert ends()["credential"] == ends()["certificate"] > first["certificate"] + 339 * DAY_S
@@ -101,11 +110,11 @@ def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewa
 def test_a_stopped_node_is_renewed_after_its_end(here, north, clock):
     north.stop()
     clock.day = 500
-    assert "comity renew" in north.says("node", "doctor", status=1)
+    assert "comity renew" in north.run_for_output("node", "doctor", status=1)
     assert {row["kind"] for row in renewed(north).values()} == {"certificate", "credential"}
     assert renewed(north) == {}
     here.start(north)
-    assert eventually(lambda: not problems(north))
+    assert wait_until_truthy(lambda: not problems(north))
     assert north.make("table")
 
 
@@ -120,7 +129,7 @@ def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(nort
         north.step("table")
     (problem,) = problems(north).values()
     assert (problem["verdict"], problem["command"]) == ("wrong", f"comity renew --home {north.home}")
-    assert problem["sentence"] in north.says("node", "status")
+    assert problem["sentence"] in north.run_for_output("node", "status")
     assert as_finding(problem) in north.comity("node", "doctor", status=1)["checks"]
     renewed(north)
     assert problems(north) == {}
@@ -153,7 +162,7 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
 
 
 def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_coalition(here, north, clock):
-    here.found("study", [north, here.member(INSTITUTE)], policy({"*/shared": "shared"}))
+    here.create_coalition("study", [north, here.member(INSTITUTE)], build_policy_toml({"*/shared": "shared"}))
     home, study = ("--coalition", "home"), ("--coalition", "study")
     north.comity("credential", "revoke", person(north, "officer/1", *home)[0])
     person(north, "officer/2", *home)
@@ -161,18 +170,18 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     elsewhere, _ = person(north, "officer/3", *study)
     clock.day = 80
     north.comity("credential", "revoke", elsewhere)
-    north.says("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"], *home)
+    north.run_for_output("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"], *home)
     assert {
         row["state"] for row in north.reader("home").list_credentials() if "officer/2" in row["subject"]
     } == {"revoked"}
     north.comity("waive", "--asset", "result", "--days", "10", *home)
     clock.day = 87
     (waiver,) = renewed(north, "result").values()
-    assert "is still active" in north.says("transition", "withdraw", waiver["successor"])
+    assert "is still active" in north.run_for_output("transition", "withdraw", waiver["successor"])
     assert renewed(north, "all", status=1) == {}
     clock.day = 100
     for name in ("officer/1", "officer/2", "officer/3"):
-        assert "No renewable item matches" in north.says("renew", name, "--yes", status=2)
+        assert "No renewable item matches" in north.run_for_output("renew", name, "--yes", status=2)
     assert problems(north) == {}
 
 
@@ -216,7 +225,9 @@ def test_a_delegation_needs_the_delegators_key(north, clock):
     _, other = person(north, "agent/1", "--under", above, "--key", key, kind="agent")
     clock.day = 95
     assert problems(north)["agent/1"]["command"].endswith("--key FILE")
-    assert "Renew that credential first" in north.says("renew", "agent/1", "--key", key, "--yes", status=1)
+    assert "Renew that credential first" in north.run_for_output(
+        "renew", "agent/1", "--key", key, "--yes", status=1
+    )
     assert list(renewed(north, "all", "--key", other, status=1)) == ["analyst/1"]
     assert list(renewed(north, "agent/1", "--key", key)) == ["agent/1"]
     assert problems(north) == {}
@@ -225,7 +236,7 @@ def test_a_delegation_needs_the_delegators_key(north, clock):
 def test_after_a_restore_only_the_nodes_own_are_renewed(here, north, clock):
     person(north, "officer/1")
     north.comity("owner-policy", "publish", "--consent", "*=standing:90")
-    restore(here, north, backup(north))
+    restore_node(here, north, back_up_node(north))
     clock.day = 360
     assert {row["kind"] for row in renewed(north, "all", status=1).values()} == {"certificate", "credential"}
     assert "Confirm the restore first" in problems(north)["officer/1"]["sentence"]
@@ -245,7 +256,9 @@ def test_a_renewal_by_a_clock_that_was_ahead_does_no_harm(here, north, clock):
 
 def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north, clock, tmp_path):
     institute = here.member(INSTITUTE)
-    here.found("study", [north, institute], policy({"*/shared": "shared", "*/result": "shared"}))
+    here.create_coalition(
+        "study", [north, institute], build_policy_toml({"*/shared": "shared", "*/result": "shared"})
+    )
     clock.day, study = 350, ("--coalition", "study")
     permitted = north.step("shared")
     clock.day = 355
@@ -253,35 +266,35 @@ def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north
     clock.day = 350
     assert len(renewed(north)) == 2
     renewed(institute)
-    north.work(permitted)
+    north.record_outputs(permitted)
     clock.day = 400
     institute.make("result", f"{NORTH}/shared")
     institute.comity("lineage", "export", "result", "--out", tmp_path / "bundle")
     institute.comity("coalition", "roots", "--out", tmp_path / "roots")
-    comity("verify", tmp_path / "bundle", "--roots", tmp_path / "roots")
+    run_comity("verify", tmp_path / "bundle", "--roots", tmp_path / "roots")
     north.comity("audit", "--since", "2020-01-01", "--out", tmp_path / "report", *study)
-    comity("verify", tmp_path / "report", "--require", "enforced,whole")
+    run_comity("verify", tmp_path / "report", "--require", "enforced,whole")
 
 
 def test_data_that_were_sealed_before_a_renewal_open_after_it(here, clock):
-    study = sealed_study(here)
+    study = create_sealed_study(here)
     study.release(1)
     clock.day = 350
     assert (len(renewed(study.north)), len(renewed(study.institute))) == (2, 2)
     clock.day = 400
-    assert study.pool().days[0] == 1
+    assert study.read_as_institute().days[0] == 1
     study.release(2)
-    assert study.pool().days[0] == 2
-    assert in_clear(study.shared) == in_clear(study.north.home / "data") == []
+    assert study.read_as_institute().days[0] == 2
+    assert find_unencrypted_files(study.shared) == find_unencrypted_files(study.north.home / "data") == []
 
 
 KILLED = """
 import os, signal, sys, pytest
 from comity.node.cli.app import app
 from comity.node.client import NodeClient
-from moved_clock import MovedClock
+from shifted_clock import ShiftedClock
 
-MovedClock(pytest.MonkeyPatch()).day, left = int(sys.argv[1]), iter(range(int(sys.argv[2])))
+ShiftedClock(pytest.MonkeyPatch()).day, left = int(sys.argv[1]), iter(range(int(sys.argv[2])))
 
 def write(*_):
     if next(left, None) is None:
@@ -311,7 +324,7 @@ def test_a_second_run_finishes_a_renewal_that_was_killed(here, north, clock, is_
         ends = {ending.kind: ending.ends for ending in north.reader().list_expiring_items()}
         assert ends["certificate"] == ends["credential"]
         assert min(ends["certificate"], ends["consent"]) > now() + 360 * DAY_S
-        assert eventually(lambda: not problems(north))
+        assert wait_until_truthy(lambda: not problems(north))
         assert north.make("table")
         if status != -signal.SIGKILL:
             break
@@ -333,12 +346,14 @@ def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
     issue_worker_token(
         NodeDirectory(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S
     )
-    with receiver() as hook:
-        configure(north, notify_webhook=hook.url)
+    with run_receiver() as hook:
+        update_node_config(north, notify_webhook=hook.url)
         here.restart(north)
         event = json.loads(hook.told.get(timeout=30)[1])
     assert (event["event"], event["assets"], event["problems"]) == ("health", [], [problems(north)["etl-1"]])
-    assert trio.run(scraped, NodeDirectory(north.home))["comity_problems", (("check", "workers"),)] == 1
+    assert (
+        trio.run(scrape_metrics, NodeDirectory(north.home))["comity_problems", (("check", "workers"),)] == 1
+    )
 
 
 def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():

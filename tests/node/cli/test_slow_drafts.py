@@ -7,8 +7,14 @@ from pathlib import Path
 
 import pytest
 
-import houses
-from api_calls import equip, make, step, submit, submit_record
+import in_process_nodes
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
 from comity.node.client import ReadRequest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
@@ -17,16 +23,23 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.limits import LEASE_S, SIGNING_S_MAX
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from command_line import comity
-from houses import card_of, found, hand_of, inhabited, make_member, sign
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import (
+    create_coalition,
+    create_member,
+    create_signing_context,
+    read_node_card,
+    run_connected_nodes,
+    sign_coalition_file,
+)
+from memory_coalition import NORTH, SOUTH
 
 
 def drafted(home: NodeDirectory, at: int, *newcomers: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
     held = read_coalition_file(home.coalition)
-    author = hand_of(home).load_organization_identity(None, held.coalition)
-    return sign(draft_next_epoch(held, author, at, cards=newcomers), home)
+    author = create_signing_context(home).load_organization_identity(None, held.coalition)
+    return sign_coalition_file(draft_next_epoch(held, author, at, cards=newcomers), home)
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
@@ -35,22 +48,22 @@ def test_data_made_since_a_slow_draft_is_named(
     place: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:
     now = int(time.time())
-    monkeypatch.setattr(houses, "DRAFTED", now - age - 7_200)
-    homes = found(place, (NORTH, SOUTH))
-    lab = make_member(place, "lab.example")
+    monkeypatch.setattr(in_process_nodes, "DRAFTED", now - age - 7_200)
+    homes = create_coalition(place, (NORTH, SOUTH))
+    lab = create_member(place, "lab.example")
     file = place / "next.toml"
-    write_coalition_file(file, drafted(homes[NORTH], now - age, card_of(lab)))
+    write_coalition_file(file, drafted(homes[NORTH], now - age, read_node_card(lab)))
 
     said = [
-        comity("coalition", "show", file).output,
-        comity("coalition", "sign", file, "--home", homes[SOUTH].path).output,
-        comity("coalition", "sign", file, "--home", lab.path).output,
-        comity("coalition", "join", file, "--home", homes[SOUTH].path).output,
+        run_comity("coalition", "show", file).output,
+        run_comity("coalition", "sign", file, "--home", homes[SOUTH].path).output,
+        run_comity("coalition", "sign", file, "--home", lab.path).output,
+        run_comity("coalition", "join", file, "--home", homes[SOUTH].path).output,
     ]
     named = f"outputs created under epoch 0 between {format_utc_timestamp(now - age + SIGNING_S_MAX)} and now"
     assert [named in text for text in said] == [age > SIGNING_S_MAX] * 4
     # The epoch is in force here, and nothing is left to do.
-    assert named not in comity("coalition", "show", "--home", homes[SOUTH].path).output
+    assert named not in run_comity("coalition", "show", "--home", homes[SOUTH].path).output
 
 
 @pytest.mark.slow
@@ -58,15 +71,17 @@ async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = int(time.time())
-    monkeypatch.setattr(houses, "DRAFTED", now - 7_200)
-    async with inhabited(found(place, (NORTH,))) as running:
+    monkeypatch.setattr(in_process_nodes, "DRAFTED", now - 7_200)
+    async with run_connected_nodes(create_coalition(place, (NORTH,))) as running:
         house = running[NORTH]
-        await equip(house)
-        await make(house, await submit(house, step("plain/a")), b"a")
+        await publish_automation_credential(house)
+        await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
         (epoch,) = drafted(house.home, now - LEASE_S - 60).epochs[1:]
         await submit_record(house, epoch)
-        await house.until(lambda status: status["epoch"] == 1)
+        await house.wait_for_status(lambda status: status["epoch"] == 1)
 
         form = ReadRequest("", "plain/a", sha256(b"a").hex(), 1)
-        assert (await house.ask(lambda client: client.verify_input(form))).admitted
-        assert (await submit(house, step("plain/b", "plain/a", run="run-2"))).outcome == "execute"
+        assert (await house.call_api(lambda client: client.verify_input(form))).admitted
+        assert (
+            await submit_step(house, build_step_request("plain/b", "plain/a", run="run-2"))
+        ).outcome == "execute"

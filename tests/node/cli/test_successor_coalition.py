@@ -10,11 +10,11 @@ from comity.node.client import NodeClient
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.coalition.epoch_signing import decode_epoch
 from comity.protocol.bodies.governance import Purpose
-from command_line import comity
-from houses import found
-from organizations import Organization
-from ports import free_ports
-from world import NORTH, policy_body
+from command_line import run_comity
+from in_process_nodes import create_coalition
+from memory_coalition import NORTH, build_policy_body
+from organizations import OrganizationProcess
+from ports import find_free_ports
 
 pytestmark = pytest.mark.slow
 PLAIN = "plain/a"
@@ -22,15 +22,15 @@ PLAIN = "plain/a"
 
 def make(home: Path, key: Path) -> str:
     """Run a node while it makes one version. Returns the id of its actuation."""
-    north = Organization(NORTH, home)
+    north = OrganizationProcess(NORTH, home)
     north.start()
     try:
-        assert north.ready()["ready"] is True
-        north.comity(
+        assert north.wait_until_ready()["ready"] is True
+        north.run_command(
             *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
             *("--class", "data-steward", "--organization-key", key),
         )
-        north.make(north.step(PLAIN))
+        north.materialize_output(north.submit_step(PLAIN))
         said = NodeClient.from_directory(home, "reader").get_lineage(PLAIN)
         assert "target" in said
         return said["target"]
@@ -39,28 +39,32 @@ def make(home: Path, key: Path) -> str:
 
 
 def test_lineage_is_carried_as_foreign(place: Path) -> None:
-    old = found(place, (NORTH,), policy=policy_body(purposes=(Purpose("study"),)))[NORTH].path
+    old = create_coalition(place, (NORTH,), policy=build_policy_body(purposes=(Purpose("study"),)))[
+        NORTH
+    ].path
     key = old / "keys/organization.pem"
     before = make(old, key)
     new = place / "new"
-    (port,) = free_ports(1)
-    comity("node", "init", "--member", NORTH, "--listen", f"127.0.0.1:{port}", "--organization-key", key, new)
+    (port,) = find_free_ports(1)
+    run_comity(
+        "node", "init", "--member", NORTH, "--listen", f"127.0.0.1:{port}", "--organization-key", key, new
+    )
     file = place / "successor.toml"
-    comity(
+    run_comity(
         *("coalition", "succeed", old / "coalition.toml", "--card", new / "card.toml"),
         *("--home", new, "--organization-key", key, "--out", file),
     )
-    comity("coalition", "join", file, "--home", new)
+    run_comity("coalition", "join", file, "--home", new)
     epochs = [read_coalition_file(home / "coalition.toml").epochs[0] for home in (old, new)]
     assert decode_epoch(epochs[1]).founded_from == epochs[0].id
     made = make(new, key)
-    north = Organization(NORTH, new)
+    north = OrganizationProcess(NORTH, new)
     north.start()
     try:
-        assert north.ready()["ready"] is True
-        assert north.comity("lineage", "carry", old, "--organization-key", key)["carried"] == 1
-        assert north.comity("lineage", "carry", old, "--organization-key", key)["carried"] == 0
-        (version,) = north.comity("lineage", "show", PLAIN)["actuations"]
+        assert north.wait_until_ready()["ready"] is True
+        assert north.run_command("lineage", "carry", old, "--organization-key", key)["carried"] == 1
+        assert north.run_command("lineage", "carry", old, "--organization-key", key)["carried"] == 0
+        (version,) = north.run_command("lineage", "show", PLAIN)["actuations"]
         assert (version["actuation"], version["foreign"]) == (
             made,
             {"coalition": epochs[0].id.hex(), "actuation": before},

@@ -38,20 +38,26 @@ from comity.node.client.launch_schemas import compute_continuation_id, is_contin
 from comity.node.client.step_schemas import OutputSpec
 from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError, TransportError
-from fake_node import FakeNode, Refusal, execute, fake_home, intent_of
+from fake_node import (
+    FakeNode,
+    ScriptedApiError,
+    compute_fake_intent_id,
+    create_fake_node_directory,
+    decide_execute,
+)
 
 FORM = StepRequest("dagster", "run", "released", "job", "c0" * 32, [OutputSpec("released")])
 
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    with fake_home() as home:
+    with create_fake_node_directory() as home:
         yield home
 
 
 @pytest.fixture
 def node(home: Path) -> Iterator[FakeNode]:
-    with FakeNode(home, otherwise=execute).running() as node:
+    with FakeNode(home, otherwise=decide_execute).serve() as node:
         yield node
 
 
@@ -152,7 +158,7 @@ def test_each_problem_has_its_error(
     node: FakeNode, client: NodeClient, status: int, code: str, kind: type[NodeError]
 ) -> None:
     def fails(form: StepRequest) -> StepResponse:
-        raise Refusal(status, code, "What went wrong.", "What to do.")
+        raise ScriptedApiError(status, code, "What went wrong.", "What to do.")
 
     node.otherwise = fails
     with pytest.raises(kind) as raised:
@@ -268,7 +274,7 @@ def test_a_home_without_a_token_is_named(home: Path) -> None:
         ConfigError, match=r"tokens/bridge: No such file or directory\. To create the token, start the node"
     ):
         NodeClient.from_directory(home)
-    with FakeNode(home).running():
+    with FakeNode(home).serve():
         (home / "tokens" / "bridge").unlink(missing_ok=True)
         with pytest.raises(
             ConfigError, match=rf"stop the node \(`kill {os.getpid()}`.*\), then start the node with"
@@ -293,9 +299,9 @@ def test_a_run_can_be_continued_by_hundreds_of_parts() -> None:
 def test_ids_and_assets_stay_inside_of_their_path(node: FakeNode, client: NodeClient) -> None:
     with pytest.raises(NotFoundError):
         client.get_intent("../records/a?b")
-    node.otherwise = execute
+    node.otherwise = decide_execute
     client.submit_step(FORM)
-    assert client.get_step(intent_of(FORM)).intent == intent_of(FORM)
+    assert client.get_step(compute_fake_intent_id(FORM)).intent == compute_fake_intent_id(FORM)
 
 
 def test_more_callers_than_the_socket_queues_are_all_answered(node: FakeNode, client: NodeClient) -> None:

@@ -21,11 +21,11 @@ from comity.node.node_dir.keystore import create_key, get_public_key_path
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
-from command_line import comity
-from houses import found, hand_of, short_folder
-from ports import free_ports
-from proxies import serving
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import create_coalition, create_short_temp_dir, create_signing_context
+from memory_coalition import NORTH
+from ports import find_free_ports
+from proxies import serve_in_thread
 
 Answer = Callable[[dict[str, Any]], tuple[int, bytes]]
 
@@ -54,7 +54,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 def webserver(answer: Answer) -> Generator[tuple[Webserver, list[Any]]]:
     server: Any = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
     server.answer, server.asked = answer, []
-    with serving(server):
+    with serve_in_thread(server):
         headers = {"Authorization": "Bearer x"}
         yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.asked
 
@@ -78,7 +78,7 @@ def test_what_is_no_address_of_a_webserver(url: str) -> None:
 
 
 def test_nobody_listens() -> None:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with pytest.raises(OrchestratorError, match="Cannot reach the Dagster webserver"):
         Webserver(f"http://127.0.0.1:{port}").get_run_state("run")
 
@@ -184,7 +184,9 @@ def issue(place: Path, subject: str, kind: str, held_class: str, asset: str) -> 
     key, credential = place / "op.pem", place / "me.credential"
     create_key(key)
     wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=get_public_key_path(key))
-    credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].to_bytes())
+    credential.write_bytes(
+        sign_credential(create_signing_context(create_coalition(place, (NORTH,))[NORTH]), wish)[0].to_bytes()
+    )
     return key, credential
 
 
@@ -203,12 +205,12 @@ def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
         "launchRun": {"run": {"runId": "r-1"}},
         "runOrError": {"status": "QUEUED", "tags": [{"key": "comity/hold", "value": "held"}]},
     }
-    with short_folder() as place, webserver(data(said)) as (web, _):
+    with create_short_temp_dir() as place, webserver(data(said)) as (web, _):
         words = launch_words(place)
         for state, status in (("QUEUED", 75), ("FAILURE", 1), ("SUCCESS", 0)):
             said["runOrError"]["status"] = state
-            comity(*words, "--url", web.url, "--wait", 1, status=status)
-        comity(*words, "--url", f"http://127.0.0.1:{free_ports(1)[0]}", status=3)
+            run_comity(*words, "--url", web.url, "--wait", 1, status=status)
+        run_comity(*words, "--url", f"http://127.0.0.1:{find_free_ports(1)[0]}", status=3)
 
 
 def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
@@ -225,7 +227,7 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
         "launchRun": {"run": {"runId": "r-1"}},
         "runOrError": {"status": "QUEUED", "tags": []},
     }
-    with short_folder() as place, webserver(data(said)) as (web, asked):
+    with create_short_temp_dir() as place, webserver(data(said)) as (web, asked):
         issue(place, "agent/a1", "agent", "agent", "partner_export")
         monkeypatch.chdir(place)
         exec(program.replace("http://127.0.0.1:3000", web.url), {})  # noqa: S102  the page's own
@@ -300,12 +302,12 @@ def test_what_is_no_header(url: str, headers: dict[str, str], told: str) -> None
 def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_DAGSTER_HEADERS", "Dagster-Cloud-Api-Token: user:x\n\nauthorization: old\n")
     said = {"repositoriesOrError": {"nodes": []}}
-    with short_folder() as place, webserver(data(said)) as (web, asked):
+    with create_short_temp_dir() as place, webserver(data(said)) as (web, asked):
         words = (*launch_words(place), "--url", web.url)
-        comity(*words, "--header", "Authorization: Basic new", status=2)
+        run_comity(*words, "--header", "Authorization: Basic new", status=2)
         _, headers, _ = asked[0]
         assert (headers["Dagster-Cloud-Api-Token"], headers["Authorization"]) == ("user:x", "Basic new")
-        failed = comity(*words, "--header", "secret", status=2)
+        failed = run_comity(*words, "--header", "secret", status=2)
         assert "is missing its colon" in str(failed)
         assert "secret" not in str(failed)
 

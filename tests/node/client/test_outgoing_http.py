@@ -12,7 +12,7 @@ import pytest
 
 from comity.node.os_utils.outgoing_http import build_http_route, find_environment_proxy
 from comity.protocol.errors import ConfigError
-from proxies import proxy, secure, serving, through
+from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environment
 
 
 @pytest.mark.parametrize(
@@ -39,19 +39,19 @@ from proxies import proxy, secure, serving, through
     ],
 )
 def test_a_proxy_serves_all_but_the_exceptions(exceptions: str, host: str, *, is_proxied: bool) -> None:
-    with through("http://proxy.example:3128", NO_PROXY=exceptions):
+    with use_proxy_environment("http://proxy.example:3128", NO_PROXY=exceptions):
         found = find_environment_proxy("https", host, 443)
         assert (found is not None) == is_proxied
 
 
 def test_a_proxy_is_named_as_for_other_programs() -> None:
-    with through("", ALL_PROXY="proxy.example"):
+    with use_proxy_environment("", ALL_PROXY="proxy.example"):
         assert str(find_environment_proxy("https", "dagster.example", 443)) == "proxy.example:80"
-    with through("http://proxy.example:1", https_proxy="http://[2001:db8::1]:2"):
+    with use_proxy_environment("http://proxy.example:1", https_proxy="http://[2001:db8::1]:2"):
         assert str(find_environment_proxy("https", "dagster.example", 443)) == "[2001:db8::1]:2"
     for wrong in ("socks5://me:secret@proxy.example", "http://:1", "http://me:secret@proxy.example:x"):
         with (
-            through(wrong),
+            use_proxy_environment(wrong),
             pytest.raises(
                 ConfigError, match=r"^HTTPS_PROXY must be a proxy URL in the format http://"
             ) as told,
@@ -97,9 +97,13 @@ def greeted(url: str) -> str:
 def test_an_https_server_is_reached_through_a_tunnel(
     server: http.server.ThreadingHTTPServer, tmp_path: Path, url: str, line: str, said: str
 ) -> None:
-    trusted = secure(server, tmp_path, "dagster.example", "2001:db8::1")
+    trusted = enable_tls(server, tmp_path, "dagster.example", "2001:db8::1")
     places = {line.split()[1]: server.server_port}
-    with serving(server), proxy(places) as mine, through(mine.url, SSL_CERT_FILE=str(trusted)):
+    with (
+        serve_in_thread(server),
+        run_proxy(places) as mine,
+        use_proxy_environment(mine.url, SSL_CERT_FILE=str(trusted)),
+    ):
         assert greeted(url) == said
         who = base64.b64encode(b"user:p@ss").decode()
         assert mine.asked == [(line, f"Basic {who}")]
@@ -107,7 +111,7 @@ def test_an_https_server_is_reached_through_a_tunnel(
 
 def test_an_http_server_is_reached_through_the_proxy(server: http.server.ThreadingHTTPServer) -> None:
     places = {"dagster.example:3000": server.server_port}
-    with serving(server), proxy(places) as mine, through(mine.url):
+    with serve_in_thread(server), run_proxy(places) as mine, use_proxy_environment(mine.url):
         assert greeted("http://dagster.example:3000/x").startswith("dagster.example:3000 /x")
         # A server of this machine is reached directly.
         assert greeted(f"http://127.0.0.1:{server.server_port}/x").startswith("127.0.0.1")
@@ -116,7 +120,7 @@ def test_an_http_server_is_reached_through_the_proxy(server: http.server.Threadi
 
 def test_a_proxy_that_refuses_is_named() -> None:
     refused = pytest.raises(OSError, match="the proxy returned 407 Proxy Authentication Required")
-    with proxy({}, refuses=407) as mine, through(mine.url), refused:
+    with run_proxy({}, refuses=407) as mine, use_proxy_environment(mine.url), refused:
         greeted("https://dagster.example")
 
 

@@ -29,7 +29,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
-from said import KEY, say, say_epoch
+from dummy_records import KEY, build_dummy_record, build_epoch_record
 
 NORTH, SOUTH, BOARD = "clinic-north.example", "clinic-south.example", "board.example"
 KEYS = {name: SigningKey.from_seed(name.encode().ljust(32)) for name in (NORTH, SOUTH, BOARD)}
@@ -78,9 +78,9 @@ def certificate(member: str, coalition: bytes) -> SignedRecord:
     return sign_record(header, body, key)
 
 
-DRAFT = say_epoch({name: KEYS[name] for name in (NORTH, SOUTH)})
+DRAFT = build_epoch_record({name: KEYS[name] for name in (NORTH, SOUTH)})
 GENESIS = signed_by_all(DRAFT, NORTH, SOUTH)
-SUCCESSOR = say_epoch(KEYS, number=1, previous=GENESIS.id, coalition=GENESIS.id)
+SUCCESSOR = build_epoch_record(KEYS, number=1, previous=GENESIS.id, coalition=GENESIS.id)
 GATHERING = CoalitionFile("lung", 1_767_225_600, (entry(NORTH, node_of(NORTH)), entry(SOUTH)))
 DRAFTED = dataclasses.replace(GATHERING, draft=DRAFT)
 FOUNDED = CoalitionFile(
@@ -94,7 +94,7 @@ FOUNDED = CoalitionFile(
         GENESIS,
         certificate(NORTH, GENESIS.id),
         certificate(SOUTH, GENESIS.id),
-        say("policy", coalition=GENESIS.id),
+        build_dummy_record("policy", coalition=GENESIS.id),
     ),
 )
 SUCCEEDING = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, entry(BOARD)), draft=SUCCESSOR)
@@ -272,15 +272,15 @@ def test_a_record_that_was_changed_is_no_record() -> None:
         ({"members": (entry(NORTH), MemberEntry(SOUTH, (), (SOUTH,)))}, f"members.{SOUTH}"),
         ({"members": (entry(NORTH), entry(SOUTH, node_of(NORTH)))}, f"members.{SOUTH}"),
         ({"members": (entry(NORTH, node_of(NORTH), node_of(NORTH)), entry(SOUTH))}, f"members.{NORTH}"),
-        ({"records": (say("vote"),)}, "records.vote"),
-        ({"records": (say("policy"),)}, "records.policy"),
+        ({"records": (build_dummy_record("vote"),)}, "records.vote"),
+        ({"records": (build_dummy_record("policy"),)}, "records.policy"),
         ({"records": (GENESIS, GENESIS), "draft": None}, "records"),
-        ({"records": (GENESIS, say("policy")), "draft": None}, "records.policy"),
+        ({"records": (GENESIS, build_dummy_record("policy")), "draft": None}, "records.policy"),
         ({"records": (SUCCESSOR,), "draft": None}, "records.epoch"),
         ({"records": (GENESIS,)}, "draft"),
         ({"draft": SUCCESSOR}, "draft"),
-        ({"draft": say("policy", coalition=GENESIS.id)}, "draft"),
-        ({"draft": say("epoch", coalition=None)}, "records"),
+        ({"draft": build_dummy_record("policy", coalition=GENESIS.id)}, "draft"),
+        ({"draft": build_dummy_record("epoch", coalition=None)}, "records"),
     ],
 )
 def test_parts_that_do_not_fit_are_refused_when_they_are_put_together(
@@ -309,7 +309,7 @@ def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="size limit of 8388608 bytes"):
         read_coalition_file(path)
-    big = tuple(say("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11))
+    big = tuple(build_dummy_record("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11))
     with pytest.raises(ConfigError, match="maximum is 8388608"):
         write_coalition_file(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
 

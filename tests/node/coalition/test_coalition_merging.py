@@ -27,16 +27,24 @@ from comity.node.maintenance.joining import merge_coalition_files
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import Commit
 from comity.protocol.errors import ConfigError
-from command_line import comity
-from houses import card_of, draft, found, hand_of, join, make_member, sign
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import (
+    create_coalition,
+    create_member,
+    create_signing_context,
+    draft_test_coalition,
+    join_coalition,
+    read_node_card,
+    sign_coalition_file,
+)
+from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH
 
 NOW = int(time.time())
 
 
 @pytest.fixture
 def homes(place: Path) -> dict[str, NodeDirectory]:
-    return {member: make_member(place, member) for member in FOUR}
+    return {member: create_member(place, member) for member in FOUR_MEMBERS}
 
 
 def copies(*files: CoalitionFile) -> list[CoalitionFileCopy]:
@@ -45,8 +53,8 @@ def copies(*files: CoalitionFile) -> list[CoalitionFileCopy]:
 
 def signed_apart(homes: dict[str, NodeDirectory]) -> list[CoalitionFile]:
     """One draft, and a copy of it for each member, signed by that member alone (and its drafter)."""
-    file = draft(list(homes.values()))
-    return [sign(file, home, NOW) for home in homes.values()]
+    file = draft_test_coalition(list(homes.values()))
+    return [sign_coalition_file(file, home, NOW) for home in homes.values()]
 
 
 @pytest.mark.slow
@@ -56,17 +64,17 @@ def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str,
     _, standing = verify_coalition_file(merged)
     assert standing.is_complete
     for home in homes.values():
-        require_joinable(merged, card_of(home), NOW)
+        require_joinable(merged, read_node_card(home), NOW)
     # No order makes another file, and it is the one that goes from hand to hand.
     for order in permutations(apart):
         assert format_coalition_file(merge_copies(copies(*order))) == format_coalition_file(merged)
     handed = apart[0]
     for home in homes.values():
-        handed = sign(handed, home, NOW)
+        handed = sign_coalition_file(handed, home, NOW)
     assert handed == merged
     # In steps, and again with what is merged already.
     half = merge_copies(copies(*apart[:2]))
-    assert verify_coalition_file(half)[1].unsigned == tuple(sorted(FOUR[2:]))
+    assert verify_coalition_file(half)[1].unsigned == tuple(sorted(FOUR_MEMBERS[2:]))
     assert format_coalition_file(merge_copies(copies(half, *apart[1:], merged))) == format_coalition_file(
         merged
     )
@@ -83,35 +91,38 @@ def test_one_copy_may_be_complete_already(homes: dict[str, NodeDirectory]) -> No
 @pytest.mark.slow
 def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, NodeDirectory]) -> None:
     """Two of one number would be rivals, and its node would have none."""
-    file = draft(list(homes.values()))
+    file = draft_test_coalition(list(homes.values()))
     north, *others = homes.values()
-    twice = [sign(file, north, NOW), sign(file, north, NOW + 60)]
+    twice = [sign_coalition_file(file, north, NOW), sign_coalition_file(file, north, NOW + 60)]
     assert twice[0].get_records_by_kind("node_certificate") != twice[1].get_records_by_kind(
         "node_certificate"
     )
     forth, back = merge_copies(copies(*twice)), merge_copies(copies(*reversed(twice)))
     assert len(forth.get_records_by_kind("node_certificate")) == 1
     assert forth.records == back.records
-    whole = merge_copies(copies(forth, *(sign(file, home, NOW) for home in others)))
-    require_joinable(whole, card_of(north), NOW + 120)
+    whole = merge_copies(copies(forth, *(sign_coalition_file(file, home, NOW) for home in others)))
+    require_joinable(whole, read_node_card(north), NOW + 120)
 
 
 def test_different_drafts_are_not_merged(homes: dict[str, NodeDirectory]) -> None:
-    one = draft(list(homes.values()))
-    other = draft(list(homes.values()), quorum=4)
+    one = draft_test_coalition(list(homes.values()))
+    other = draft_test_coalition(list(homes.values()), quorum=4)
     with pytest.raises(
         ConfigError, match=r"copy-1.toml and copy-0.toml contain different drafts, .* Agree on one"
     ):
-        merge_copies(copies(sign(one, homes[SOUTH]), sign(other, homes[BOARD])))
+        merge_copies(copies(sign_coalition_file(one, homes[SOUTH]), sign_coalition_file(other, homes[BOARD])))
 
 
 def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
 
     def grown(by: str, newcomer: str) -> CoalitionFile:
-        card = card_of(make_member(place, newcomer))
+        card = read_node_card(create_member(place, newcomer))
         return draft_next_epoch(
-            founded, hand_of(homes[by]).load_organization_identity(None, founded.coalition), NOW, cards=[card]
+            founded,
+            create_signing_context(homes[by]).load_organization_identity(None, founded.coalition),
+            NOW,
+            cards=[card],
         )
 
     one, other = grown(NORTH, "uni.example"), grown(SOUTH, "lab.example")
@@ -126,35 +137,35 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirect
 @pytest.mark.slow
 def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
-    newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
-    drafted = draft_next_epoch(founded, author, NOW, cards=[card_of(newcomer)])
-    apart = [sign(drafted, home, NOW) for home in (*homes.values(), newcomer)]
+    newcomer = create_member(place, "uni.example")
+    author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
+    drafted = draft_next_epoch(founded, author, NOW, cards=[read_node_card(newcomer)])
+    apart = [sign_coalition_file(drafted, home, NOW) for home in (*homes.values(), newcomer)]
     # The newcomer's certificate stands under a key that no epoch gives it yet.
-    assert verify_coalition_file(apart[-1])[1].unsigned == tuple(sorted({*FOUR} - {INSTITUTE}))
+    assert verify_coalition_file(apart[-1])[1].unsigned == tuple(sorted({*FOUR_MEMBERS} - {INSTITUTE}))
     # Whoever takes the founded part of such a file takes nothing that it could not verify.
     assert verify_coalition_file(merge_coalition_files(founded, apart[-1]))[1].is_complete
     merged = merge_copies(copies(*apart))
     assert verify_coalition_file(merged)[1].is_complete
     assert len(merged.epochs) == 2
-    join(merged, newcomer)
+    join_coalition(merged, newcomer)
 
 
 @pytest.mark.slow
 def test_a_newcomers_forged_certificate_is_found(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
-    newcomer, forger = make_member(place, "uni.example"), make_member(place / "forger", "uni.example")
-    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
-    drafted = draft_next_epoch(founded, author, NOW, cards=[card_of(newcomer)])
-    stranger = hand_of(forger).load_organization_identity(None, founded.coalition)
-    forged = sign_node_certificate(stranger, card_of(newcomer), NOW, days=30, number=1)
+    newcomer, forger = create_member(place, "uni.example"), create_member(place / "forger", "uni.example")
+    author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
+    drafted = draft_next_epoch(founded, author, NOW, cards=[read_node_card(newcomer)])
+    stranger = create_signing_context(forger).load_organization_identity(None, founded.coalition)
+    forged = sign_node_certificate(stranger, read_node_card(newcomer), NOW, days=30, number=1)
     with pytest.raises(ConfigError, match="failed verification"):
         verify_coalition_file(replace(drafted, records=(*drafted.records, forged)))
 
 
 @pytest.mark.slow
 def test_a_foreign_coalition_is_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
-    foreign = read_coalition_file(found(place / "foreign", (NORTH,))[NORTH].coalition)
+    foreign = read_coalition_file(create_coalition(place / "foreign", (NORTH,))[NORTH].coalition)
     with pytest.raises(ConfigError, match=r"copy-1.toml and copy-0.toml belong to different coalitions"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
@@ -178,16 +189,16 @@ def test_a_file_without_an_epoch_is_named(homes: dict[str, NodeDirectory]) -> No
 
 def test_one_name_with_two_keys_is_refused(homes: dict[str, NodeDirectory], place: Path) -> None:
     """A node whose keys were made anew between two signatures: its organization says which hold."""
-    file = draft(list(homes.values()))
-    again = make_member(place / "again", NORTH)
-    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
-    other = sign_draft(file, author, card_of(again), NOW)
+    file = draft_test_coalition(list(homes.values()))
+    again = create_member(place / "again", NORTH)
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+    other = sign_draft(file, author, read_node_card(again), NOW)
     with pytest.raises(ConfigError, match=f"spiffe://{NORTH}/node/n1"):
-        merge_copies(copies(sign(file, homes[NORTH], NOW), other))
+        merge_copies(copies(sign_coalition_file(file, homes[NORTH], NOW), other))
 
 
 def test_addresses_of_all_copies_are_kept(homes: dict[str, NodeDirectory]) -> None:
-    file = sign(draft(list(homes.values())), homes[NORTH], NOW)
+    file = sign_coalition_file(draft_test_coalition(list(homes.values())), homes[NORTH], NOW)
     moved = []
     for entry in file.members:
         nodes = tuple(
@@ -204,27 +215,27 @@ def test_addresses_of_all_copies_are_kept(homes: dict[str, NodeDirectory]) -> No
 
 @pytest.mark.slow
 def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory], place: Path) -> None:
-    file = draft(list(homes.values()))
+    file = draft_test_coalition(list(homes.values()))
     paths = []
     for member, home in homes.items():
         path = place / f"from-{member}.toml"
         write_coalition_file(path, file)
-        comity("coalition", "sign", path, "--home", home.path)
+        run_comity("coalition", "sign", path, "--home", home.path)
         paths.append(path)
     out = place / "coalition.toml"
-    said = comity("coalition", "merge", *paths[:3], "--out", out, "--json").json
-    assert (said["complete"], said["unsigned"], said["file"]) == (False, [FOUR[3]], str(out))
-    text = comity("coalition", "merge", out, paths[3]).output
+    said = run_comity("coalition", "merge", *paths[:3], "--out", out, "--json").json
+    assert (said["complete"], said["unsigned"], said["file"]) == (False, [FOUR_MEMBERS[3]], str(out))
+    text = run_comity("coalition", "merge", out, paths[3]).output
     assert "The file is complete" in text
     for home in homes.values():
-        comity("coalition", "join", out, "--home", home.path)
+        run_comity("coalition", "join", out, "--home", home.path)
 
 
 @pytest.mark.slow
 def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
     one, other = place / "one.toml", place / "other.toml"
-    write_coalition_file(one, draft(list(homes.values())))
-    write_coalition_file(other, draft(list(homes.values()), quorum=4))
+    write_coalition_file(one, draft_test_coalition(list(homes.values())))
+    write_coalition_file(other, draft_test_coalition(list(homes.values()), quorum=4))
     before = one.read_bytes()
     for words, part in (
         ((one,), "specify the copies that the other members signed"),
@@ -232,16 +243,16 @@ def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], plac
         ((one, place / "absent.toml"), "absent.toml"),
         ((one, other), f"other.toml and {one} contain different drafts"),
     ):
-        said = comity("coalition", "merge", *words, "--json", status=2)
+        said = run_comity("coalition", "merge", *words, "--json", status=2)
         assert part in said.json["error"]["message"]
-    assert comity("coalition", "merge", status=2).errors
+    assert run_comity("coalition", "merge", status=2).errors
     assert one.read_bytes() == before
 
 
 def test_the_commits_of_one_member_are_no_rivals(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     file = read_coalition_file(home.coalition)
-    author = hand_of(home).load_organization_identity(None, file.coalition)
+    author = create_signing_context(home).load_organization_identity(None, file.coalition)
     bodies = [Commit(salt=NO_SALT, previous=file.coalition, ballot=n, epoch=bytes(32)) for n in (1, 2)]
     commits = [author.create_record("commit", body, NOW) for body in bodies]
     kept = _merge_non_epoch_records(

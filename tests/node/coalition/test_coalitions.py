@@ -36,21 +36,38 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
-from houses import card_of, draft, found, hand_of, join, make_member, no_passphrase, sign
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
+from in_process_nodes import (
+    create_coalition,
+    create_member,
+    create_signing_context,
+    draft_test_coalition,
+    fail_on_passphrase_prompt,
+    join_coalition,
+    read_node_card,
+    sign_coalition_file,
+)
+from memory_coalition import (
+    BOARD,
+    FOUR_MEMBERS,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    build_policy_body,
+    build_taxonomy_body,
+)
 
 NOW = int(time.time())
 
 
 @pytest.fixture
 def homes(place: Path) -> dict[str, NodeDirectory]:
-    return {member: make_member(place, member) for member in FOUR}
+    return {member: create_member(place, member) for member in FOUR_MEMBERS}
 
 
 def signed_by_all(homes: dict[str, NodeDirectory]) -> CoalitionFile:
-    file = draft(list(homes.values()))
+    file = draft_test_coalition(list(homes.values()))
     for home in homes.values():
-        file = sign(file, home, NOW)
+        file = sign_coalition_file(file, home, NOW)
     return file
 
 
@@ -63,7 +80,7 @@ def file(homes: dict[str, NodeDirectory]) -> CoalitionFile:
 
 
 def test_a_home_holds_keys_tokens_settings_and_a_card(place: Path) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     card = read_card(home.card)
     assert (card.member, card.node) == (NORTH, f"spiffe://{NORTH}/node/n1")
     assert len({card.organization_key, card.node_key}) == 2
@@ -72,15 +89,15 @@ def test_a_home_holds_keys_tokens_settings_and_a_card(place: Path) -> None:
     assert len({*tokens.values()}) == 3
     assert "PRIVATE" not in home.card.read_text()
     with pytest.raises(ConfigError, match="already"):
-        make_member(place, NORTH)
+        create_member(place, NORTH)
 
 
 def test_a_card_reads_back_as_it_was_written(place: Path) -> None:
-    home = make_member(place, NORTH, addresses=("node.north.example:4001", "192.0.2.7:4001"))
-    card = card_of(home)
+    home = create_member(place, NORTH, addresses=("node.north.example:4001", "192.0.2.7:4001"))
+    card = read_node_card(home)
     assert card.addresses == ("/dns/node.north.example/tcp/4001", "/ip4/192.0.2.7/tcp/4001")
     write_card(home.card, card)
-    assert card_of(home) == card
+    assert read_node_card(home) == card
     assert home.card.read_text() == format_card(card)
 
 
@@ -108,7 +125,7 @@ def test_a_card_reads_back_as_it_was_written(place: Path) -> None:
     ],
 )
 def test_a_wrong_card_names_file_and_key(place: Path, old: str, new: str, named: str) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     text = home.card.read_text()
     assert old in text
     home.card.write_text(text.replace(old, new, 1))
@@ -119,9 +136,9 @@ def test_a_wrong_card_names_file_and_key(place: Path, old: str, new: str, named:
 
 
 def test_small_order_keys_are_not_read_from_a_card(place: Path) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     identity = "01" + "00" * 31
-    own = card_of(home).node_key.value.hex()
+    own = read_node_card(home).node_key.value.hex()
     home.card.write_text(home.card.read_text().replace(own, identity))
     with pytest.raises(ConfigError, match="node_key"):
         read_card(home.card)
@@ -130,18 +147,20 @@ def test_small_order_keys_are_not_read_from_a_card(place: Path) -> None:
 def test_the_organizations_key_may_lie_elsewhere(place: Path) -> None:
     stick = place / "stick" / "organization.pem"
     stick.parent.mkdir()
-    home = make_member(place, NORTH, organization_key=stick)
+    home = create_member(place, NORTH, organization_key=stick)
     assert not home.get_key_path(ORGANIZATION_KEY).exists()
     assert stick.exists()
     author = load_signing_identity(stick, NORTH)
-    assert author.signer.public_key == card_of(home).organization_key
+    assert author.signer.public_key == read_node_card(home).organization_key
     with pytest.raises(ConfigError, match="--organization-key"):
-        hand_of(home).load_organization_identity(None, None)
+        create_signing_context(home).load_organization_identity(None, None)
     # A second node of the same organization, with only the public half at hand.
     stick.unlink()
     second = NodeDirectory(place / "second")
     card, _ = create_node_directory(
-        second, NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=stick), no_passphrase
+        second,
+        NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=stick),
+        fail_on_passphrase_prompt,
     )
     assert card.organization_key == author.signer.public_key
 
@@ -168,12 +187,12 @@ def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
         NodeDirectoryOptions(NORTH, f"spiffe://{SOUTH}/node/n1", "127.0.0.1:4001"),
     ):
         with pytest.raises(ConfigError):
-            create_node_directory(home, wrong, no_passphrase)
+            create_node_directory(home, wrong, fail_on_passphrase_prompt)
         assert not home.path.exists()
 
 
 def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     home.get_token_path("reader").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         read_tokens(home)
@@ -213,68 +232,70 @@ def test_a_raised_quorum_is_said_too() -> None:
 @pytest.mark.slow
 def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirectory]) -> None:
     drafter, *others = homes.values()
-    file = sign(draft(list(homes.values())), drafter)
+    file = sign_coalition_file(draft_test_coalition(list(homes.values())), drafter)
     for index, home in enumerate(others):
         _, standing = verify_coalition_file(file)
         assert standing.epoch is None
         assert len(standing.unsigned) == len(standing.uncertified) == len(others) - index
         assert not standing.is_complete
         with pytest.raises(ConfigError, match="still missing signatures"):
-            require_joinable(file, card_of(home), NOW)
-        file = sign(parse_coalition_file(format_coalition_file(file)), home)
+            require_joinable(file, read_node_card(home), NOW)
+        file = sign_coalition_file(parse_coalition_file(format_coalition_file(file)), home)
     holdings, standing = verify_coalition_file(file)
     assert standing.is_complete
     assert standing.epoch is not None
-    assert standing.epoch.members.keys() == set(FOUR)
+    assert standing.epoch.members.keys() == set(FOUR_MEMBERS)
     assert holdings.get_governance() is not None
     for home in homes.values():
-        join(file, home)
+        join_coalition(file, home)
 
 
 @pytest.mark.slow
 def test_signing_twice_is_signing_once(homes: dict[str, NodeDirectory]) -> None:
     first = homes[NORTH]
-    once = sign(draft(list(homes.values())), first, NOW)
-    assert format_coalition_file(sign(once, first, NOW + 60)) == format_coalition_file(once)
+    once = sign_coalition_file(draft_test_coalition(list(homes.values())), first, NOW)
+    assert format_coalition_file(sign_coalition_file(once, first, NOW + 60)) == format_coalition_file(once)
 
 
 @pytest.mark.slow
 def test_signatures_come_in_any_order(homes: dict[str, NodeDirectory]) -> None:
-    file = draft(list(homes.values()))
+    file = draft_test_coalition(list(homes.values()))
     forth, back = file, file
-    for member in FOUR:
-        forth = sign(forth, homes[member], NOW)
-    for member in reversed(FOUR):
-        back = sign(back, homes[member], NOW)
+    for member in FOUR_MEMBERS:
+        forth = sign_coalition_file(forth, homes[member], NOW)
+    for member in reversed(FOUR_MEMBERS):
+        back = sign_coalition_file(back, homes[member], NOW)
     assert format_coalition_file(forth) == format_coalition_file(back)
 
 
 def test_a_stranger_signs_nothing(homes: dict[str, NodeDirectory], place: Path) -> None:
-    file = draft(list(homes.values()))
-    stranger = make_member(place, "stranger.example")
+    file = draft_test_coalition(list(homes.values()))
+    stranger = create_member(place, "stranger.example")
     with pytest.raises(ConfigError, match=r"is not a member in this draft\. The members are"):
-        sign(file, stranger)
+        sign_coalition_file(file, stranger)
     # One who claims to be a member, under another key.
-    impostor = make_member(place / "impostor", NORTH)
+    impostor = create_member(place / "impostor", NORTH)
     with pytest.raises(ConfigError, match=f"doesn't list this signing key for {NORTH}.*--organization-key"):
-        sign(file, impostor)
+        sign_coalition_file(file, impostor)
 
 
 def test_a_changed_draft_is_another_coalition(homes: dict[str, NodeDirectory]) -> None:
     """Whoever changes what was signed begins anew: the id of a coalition is that of its genesis."""
-    one = draft(list(homes.values()))
-    other = draft(list(homes.values()), quorum=4)
+    one = draft_test_coalition(list(homes.values()))
+    other = draft_test_coalition(list(homes.values()), quorum=4)
     assert one.coalition != other.coalition
     with pytest.raises(ConfigError):
         replace(one, draft=other.draft)
 
 
 def test_a_drafter_is_a_member(homes: dict[str, NodeDirectory], place: Path) -> None:
-    outsider = make_member(place, "stranger.example")
-    author = hand_of(outsider).load_organization_identity(None, None)
-    cards = [card_of(home) for home in homes.values()]
+    outsider = create_member(place, "stranger.example")
+    author = create_signing_context(outsider).load_organization_identity(None, None)
+    cards = [read_node_card(home) for home in homes.values()]
     with pytest.raises(ConfigError, match="own card"):
-        draft_genesis("x", cards, taxonomy_body(), [NamedPolicy("main", policy_body())], author, NOW)
+        draft_genesis(
+            "x", cards, build_taxonomy_body(), [NamedPolicy("main", build_policy_body())], author, NOW
+        )
 
 
 @pytest.mark.parametrize(
@@ -289,47 +310,47 @@ def test_an_impossible_epoch_is_not_drafted(
     homes: dict[str, NodeDirectory], options: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
-        draft(list(homes.values()), **options)
+        draft_test_coalition(list(homes.values()), **options)
 
 
 def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, NodeDirectory]) -> None:
-    card = card_of(homes[NORTH])
+    card = read_node_card(homes[NORTH])
     with pytest.raises(ConfigError, match="More than one card"):
         require_distinct_members([card, card])
 
 
 def test_a_namespace_has_one_writer(place: Path) -> None:
-    north = make_member(place, NORTH)
-    south = make_member(place, SOUTH, namespaces=(NORTH,))
+    north = create_member(place, NORTH)
+    south = create_member(place, SOUTH, namespaces=(NORTH,))
     with pytest.raises(ConfigError, match="assigned to two members"):
-        draft([north, south])
+        draft_test_coalition([north, south])
 
 
 def test_policies_have_names_of_their_own(homes: dict[str, NodeDirectory]) -> None:
-    author = hand_of(homes[NORTH]).load_organization_identity(None, None)
-    cards = [card_of(home) for home in homes.values()]
-    twice = [NamedPolicy("main", policy_body()), NamedPolicy("main", policy_body("// other\n"))]
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, None)
+    cards = [read_node_card(home) for home in homes.values()]
+    twice = [NamedPolicy("main", build_policy_body()), NamedPolicy("main", build_policy_body("// other\n"))]
     with pytest.raises(ConfigError, match="the same name"):
-        draft_genesis("x", cards, taxonomy_body(), twice, author, NOW)
+        draft_genesis("x", cards, build_taxonomy_body(), twice, author, NOW)
     with pytest.raises(ConfigError, match="policies, but this one would have 0"):
-        draft_genesis("x", cards, taxonomy_body(), [], author, NOW)
+        draft_genesis("x", cards, build_taxonomy_body(), [], author, NOW)
 
 
 # Joining
 
 
 def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) -> None:
-    outsider = make_member(place, "stranger.example")
+    outsider = create_member(place, "stranger.example")
     with pytest.raises(ConfigError, match="not a member in epoch 0"):
-        require_joinable(file, card_of(outsider), NOW)
-    again = make_member(place / "again", NORTH)
+        require_joinable(file, read_node_card(outsider), NOW)
+    again = create_member(place / "again", NORTH)
     with pytest.raises(ConfigError, match="organization key doesn't match"):
-        require_joinable(file, card_of(again), NOW)
-    own = card_of(homes[NORTH])
-    other_node = replace(own, node_key=card_of(again).node_key)
+        require_joinable(file, read_node_card(again), NOW)
+    own = read_node_card(homes[NORTH])
+    other_node = replace(own, node_key=read_node_card(again).node_key)
     with pytest.raises(ConfigError, match="no certificate"):
         require_joinable(file, other_node, NOW)
-    other_road = replace(own, transport_key=card_of(again).transport_key)
+    other_road = replace(own, transport_key=read_node_card(again).transport_key)
     with pytest.raises(ConfigError, match="transport key"):
         require_joinable(file, other_road, NOW)
 
@@ -337,25 +358,27 @@ def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) 
 def test_joining_needs_a_right_clock(file, homes) -> None:
     for wrong in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
         with pytest.raises(ConfigError, match=r"this machine's clock|the time on this machine"):
-            require_joinable(file, card_of(homes[NORTH]), wrong)
+            require_joinable(file, read_node_card(homes[NORTH]), wrong)
 
 
 def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
     for kind in ("policy", "taxonomy"):
         less = replace(file, records=tuple(r for r in file.records if r.header.kind != kind))
         with pytest.raises(ConfigError, match="file is missing"):
-            require_joinable(less, card_of(homes[NORTH]), NOW)
+            require_joinable(less, read_node_card(homes[NORTH]), NOW)
 
 
 @pytest.mark.slow
 def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
-    author = hand_of(homes[SOUTH]).load_organization_identity(None, file.coalition)
-    own = author.create_presalted_record("policy", policy_body("// mine\n"), NOW, name="main", number=0)
-    holdings = require_joinable(replace(file, records=(*file.records, own)), card_of(homes[NORTH]), NOW)
+    author = create_signing_context(homes[SOUTH]).load_organization_identity(None, file.coalition)
+    own = author.create_presalted_record("policy", build_policy_body("// mine\n"), NOW, name="main", number=0)
+    holdings = require_joinable(
+        replace(file, records=(*file.records, own)), read_node_card(homes[NORTH]), NOW
+    )
     governance = holdings.get_governance()
     assert governance is not None
-    assert [bundle.policy.rules for bundle in governance.policies] == [policy_body().rules]
+    assert [bundle.policy.rules for bundle in governance.policies] == [build_policy_body().rules]
 
 
 def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
@@ -363,7 +386,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 ) -> None:
     monkeypatch.setattr("comity.node.coalition.file_verification.ENGINES", {bytes(32): Edition.SECOND})
     with pytest.raises(ConfigError, match="doesn't accept the evaluation engine"):
-        require_joinable(file, card_of(homes[NORTH]), NOW)
+        require_joinable(file, read_node_card(homes[NORTH]), NOW)
 
 
 # Growing
@@ -371,32 +394,32 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 
 @pytest.mark.slow
 def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> None:
-    newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, file.coalition)
-    drafted = draft_next_epoch(file, author, NOW, cards=[card_of(newcomer)])
-    assert list_missing_signers(drafted) == tuple(sorted({*FOUR, "uni.example"} - {INSTITUTE}))
+    newcomer = create_member(place, "uni.example")
+    author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, file.coalition)
+    drafted = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
+    assert list_missing_signers(drafted) == tuple(sorted({*FOUR_MEMBERS, "uni.example"} - {INSTITUTE}))
     grown = drafted
     for home in (*homes.values(), newcomer):
         assert grown.draft is not None
-        grown = sign(grown, home)
+        grown = sign_coalition_file(grown, home)
     holdings, standing = verify_coalition_file(grown)
     assert standing.is_complete
     assert holdings.epoch.number == 1
-    assert set(holdings.epoch.members) == {*FOUR, "uni.example"}
+    assert set(holdings.epoch.members) == {*FOUR_MEMBERS, "uni.example"}
     assert grown.coalition == file.coalition
-    join(grown, newcomer)
+    join_coalition(grown, newcomer)
     require_successor(file, grown)
     with pytest.raises(ConfigError, match="this node already has epoch 1"):
         require_successor(grown, file)
 
 
 def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) -> None:
-    newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
-    grown = draft_next_epoch(file, author, NOW, cards=[card_of(newcomer)])
+    newcomer = create_member(place, "uni.example")
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+    grown = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
     for member in (NORTH, SOUTH, INSTITUTE):
-        grown = sign(grown, homes[member])
-    grown = sign(grown, newcomer)
+        grown = sign_coalition_file(grown, homes[member])
+    grown = sign_coalition_file(grown, newcomer)
     assert list_missing_signers(grown) == (BOARD,)
     assert grown.draft is not None
     forced = replace(grown, records=(*grown.records, grown.draft), draft=None)
@@ -405,11 +428,11 @@ def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) ->
 
 
 def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
-    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
-    changed = policy_body(policy_body().rules + "// changed\n")
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+    changed = build_policy_body(build_policy_body().rules + "// changed\n")
     grown = draft_next_epoch(file, author, NOW, policies=[NamedPolicy("main", changed)])
     for home in homes.values():
-        grown = sign(grown, home)
+        grown = sign_coalition_file(grown, home)
     holdings, _ = verify_coalition_file(grown)
     governance = holdings.get_governance()
     assert governance is not None
@@ -423,24 +446,24 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     with monkeypatch.context() as released:
         released.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(Edition.FIRST))
         file = signed_by_all(homes)
-    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))
-    policies = [NamedPolicy("main", msgspec.structs.replace(policy_body(), assets=(rule,)))]
+    policies = [NamedPolicy("main", msgspec.structs.replace(build_policy_body(), assets=(rule,)))]
     with pytest.raises(ConfigError, match=r"main is too large: a column name has 340 .* upgrade"):
         draft_next_epoch(file, author, NOW, policies=policies)
     assert draft_next_epoch(file, author, NOW, policies=policies, upgrade=True).draft is not None
 
 
 def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> None:
-    file = draft(list(homes.values()))
-    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
-    card = card_of(make_member(place, "uni.example"))
+    file = draft_test_coalition(list(homes.values()))
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+    card = read_node_card(create_member(place, "uni.example"))
     with pytest.raises(ConfigError, match="not been created yet"):
         draft_next_epoch(file, author, NOW, cards=[card])
     founded = signed_by_all(homes)
-    author = hand_of(homes[NORTH]).load_organization_identity(None, founded.coalition)
+    author = create_signing_context(homes[NORTH]).load_organization_identity(None, founded.coalition)
     with pytest.raises(ConfigError, match="already a member"):
-        draft_next_epoch(founded, author, NOW, cards=[card_of(homes[SOUTH])])
+        draft_next_epoch(founded, author, NOW, cards=[read_node_card(homes[SOUTH])])
     drafted = draft_next_epoch(founded, author, NOW, cards=[card])
     with pytest.raises(ConfigError, match="already awaiting signatures"):
         draft_next_epoch(drafted, author, NOW, cards=[card])
@@ -448,14 +471,17 @@ def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> No
 
 def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
     home = homes[NORTH]
-    held = find_node_certificate(file.records, card_of(home).node, card_of(home).node_key)
+    held = find_node_certificate(file.records, read_node_card(home).node, read_node_card(home).node_key)
     assert held is not None
     # Nothing is signed while the one held lasts, and another one when it is about to end.
-    assert sign(file, home, NOW) == file
+    assert sign_coalition_file(file, home, NOW) == file
     later = sign_draft(
-        file, hand_of(home).load_organization_identity(None, file.coalition), card_of(home), NOW + 350 * DAY_S
+        file,
+        create_signing_context(home).load_organization_identity(None, file.coalition),
+        read_node_card(home),
+        NOW + 350 * DAY_S,
     )
-    renewed = find_node_certificate(later.records, card_of(home).node, card_of(home).node_key)
+    renewed = find_node_certificate(later.records, read_node_card(home).node, read_node_card(home).node_key)
     assert renewed is not None
     assert (renewed.id, renewed.header.number) != (held.id, held.header.number)
     assert renewed.header.number == held.header.number + 1
@@ -464,22 +490,24 @@ def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
     path.unlink()
     get_public_key_path(path).unlink()
     fresh = create_key(path)
-    card = replace(card_of(home), node_key=fresh.public_key)
-    rekeyed = sign_draft(file, hand_of(home).load_organization_identity(None, file.coalition), card, NOW)
+    card = replace(read_node_card(home), node_key=fresh.public_key)
+    rekeyed = sign_draft(
+        file, create_signing_context(home).load_organization_identity(None, file.coalition), card, NOW
+    )
     assert find_node_certificate(rekeyed.records, card.node, card.node_key) is not None
 
 
 def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
-    one = found(place / "one", (NORTH, SOUTH))
-    two = found(place / "two", (NORTH, SOUTH))
-    held, other = (hand_of(homes[NORTH]).read_coalition_file() for homes in (one, two))
+    one = create_coalition(place / "one", (NORTH, SOUTH))
+    two = create_coalition(place / "two", (NORTH, SOUTH))
+    held, other = (create_signing_context(homes[NORTH]).read_coalition_file() for homes in (one, two))
     with pytest.raises(ConfigError, match="already belongs to a different coalition"):
         require_successor(held, other)
 
 
 def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDirectory]) -> None:
-    file = draft(
-        list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=taxonomy_body().classes)
+    file = draft_test_coalition(
+        list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=build_taxonomy_body().classes)
     )
     assert file.draft is not None
     assert decode_epoch(file.draft).salt != NO_SALT
@@ -491,26 +519,26 @@ def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDire
 def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory]) -> None:
     """A drafter's fast clock would stop the coalition until then."""
     first, second, *_ = homes.values()
-    file = draft(list(homes.values()))
+    file = draft_test_coalition(list(homes.values()))
     assert file.draft is not None
     started = decode_epoch(file.draft).started
     with pytest.raises(ConfigError) as caught:
-        sign(file, second, now=started - VOTE_REQUEST_AHEAD_S - 1)
+        sign_coalition_file(file, second, now=started - VOTE_REQUEST_AHEAD_S - 1)
     assert format_utc_timestamp(started) in str(caught.value)
     assert format_utc_timestamp(started - VOTE_REQUEST_AHEAD_S - 1) in str(caught.value)
     assert "Epoch 0 starts at" in str(caught.value)
-    signed = sign(file, second, now=started - VOTE_REQUEST_AHEAD_S)
-    assert card_of(second).member not in list_missing_signers(signed)
-    assert card_of(first).member not in list_missing_signers(signed)
+    signed = sign_coalition_file(file, second, now=started - VOTE_REQUEST_AHEAD_S)
+    assert read_node_card(second).member not in list_missing_signers(signed)
+    assert read_node_card(first).member not in list_missing_signers(signed)
 
 
 def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -> None:
     """Its successor would have to begin later still."""
     home = homes[NORTH]
     started = decode_epoch(file.epochs[0]).started
-    author = hand_of(home).load_organization_identity(None, file.coalition)
+    author = create_signing_context(home).load_organization_identity(None, file.coalition)
     with pytest.raises(ConfigError, match="Epoch 1 starts at"):
         draft_next_epoch(file, author, started - VOTE_REQUEST_AHEAD_S - 1, publishers=[NORTH])
     with pytest.raises(ConfigError, match="Epoch 0 starts at"):
-        require_joinable(file, card_of(home), started - VOTE_REQUEST_AHEAD_S - 1)
-    assert require_joinable(file, card_of(home), started - VOTE_REQUEST_AHEAD_S).epoch.number == 0
+        require_joinable(file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S - 1)
+    assert require_joinable(file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S).epoch.number == 0

@@ -16,8 +16,8 @@ from comity.node.maintenance.joining import merge_coalition_files
 from comity.node.node_dir.keystore import create_key, get_public_key_path, load_signing_identity
 from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.protocol.bodies.governance import Commit
-from houses import card_of, found, hand_of, sign
-from world import BOARD, INSTITUTE, NORTH, SOUTH
+from in_process_nodes import create_coalition, create_signing_context, read_node_card, sign_coalition_file
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH
 
 NOW = int(time.time())
 
@@ -25,13 +25,13 @@ NOW = int(time.time())
 def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
     """The file when these members have signed its draft, and their nodes have committed it."""
     for home in homes:
-        file = sign(file, home, NOW)
+        file = sign_coalition_file(file, home, NOW)
     if file.draft is None:
         return file
     body = Commit(salt=NO_SALT, previous=decode_epoch(file.draft).previous, ballot=0, epoch=file.draft.id)
     commits = [
         load_signing_identity(
-            home.get_key_path(NODE_KEY), card_of(home).member, coalition=file.coalition
+            home.get_key_path(NODE_KEY), read_node_card(home).member, coalition=file.coalition
         ).create_record("commit", body, NOW, subject=(file.draft.id,))
         for home in homes
     ]
@@ -39,38 +39,38 @@ def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
 
 
 def test_a_member_that_took_part_in_ballots_leaves_and_comes_back(place: Path) -> None:
-    homes = found(place)
+    homes = create_coalition(place)
     north, board = homes[NORTH], homes[BOARD]
-    founded = hand_of(north).read_coalition_file()
-    author = hand_of(north).load_organization_identity(None, founded.coalition)
+    founded = create_signing_context(north).read_coalition_file()
+    author = create_signing_context(north).load_organization_identity(None, founded.coalition)
     file = chosen(draft_next_epoch(founded, author, NOW, ballots=True), list(homes.values()))
     file = chosen(draft_next_epoch(file, author, NOW, without=BOARD), [north, homes[SOUTH], board])
     assert len(file.epochs) == 3
     assert BOARD in {record.header.member for record in file.get_records_by_kind("commit")}
 
-    back = draft_next_epoch(file, author, NOW, cards=[card_of(board)])
-    back = sign(sign(back, north, NOW), board, NOW)
+    back = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
+    back = sign_coalition_file(sign_coalition_file(back, north, NOW), board, NOW)
     assert set(verify_coalition_file(back)[1].unsigned) == {SOUTH, INSTITUTE}
     # A home that lacks these epochs takes them from this file, with the commits that chose them.
     assert verify_coalition_file(merge_coalition_files(founded, back))[0].epoch.number == 2
 
 
 def test_a_former_member_comes_back_with_a_node_that_was_made_anew(place: Path) -> None:
-    homes = found(place)
+    homes = create_coalition(place)
     north, board = homes[NORTH], homes[BOARD]
-    file = hand_of(north).read_coalition_file()
-    author = hand_of(north).load_organization_identity(None, file.coalition)
+    file = create_signing_context(north).read_coalition_file()
+    author = create_signing_context(north).load_organization_identity(None, file.coalition)
     file = draft_next_epoch(file, author, NOW, without=BOARD)
     for home in homes.values():
-        file = sign(file, home, NOW)
+        file = sign_coalition_file(file, home, NOW)
 
     key = board.get_key_path(NODE_KEY)
     key.unlink()
     get_public_key_path(key).unlink()
-    write_card(board.card, replace(card_of(board), node_key=create_key(key).public_key))
+    write_card(board.card, replace(read_node_card(board), node_key=create_key(key).public_key))
     # The file still has the certificate of the earlier key.
-    back = draft_next_epoch(file, author, NOW, cards=[card_of(board)])
+    back = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
     read = parse_coalition_file(format_coalition_file(back))
-    assert verify_coalition_file(read)[1].uncertified == (card_of(board).node,)
-    signed = sign(read, board, NOW)
+    assert verify_coalition_file(read)[1].uncertified == (read_node_card(board).node,)
+    signed = sign_coalition_file(read, board, NOW)
     assert not verify_coalition_file(signed)[1].uncertified

@@ -10,8 +10,8 @@ from comity.node.coalition.node_addresses import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import GovernanceChanged
-from nodes import still
-from world import NORTH, SOUTH, World
+from memory_coalition import NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
 
 HERE, THERE = "/ip4/10.0.0.1/tcp/4001", "/dns4/node.example/tcp/4001"
 NODE = f"spiffe://{NORTH}/node/n1"
@@ -24,8 +24,8 @@ def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...
 
 
 def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
-    world = World()
-    north, south = still(world, NORTH), still(world, SOUTH)
+    world = MemoryCoalition()
+    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
     assert tell(north, south) == {}
     publish_addresses(north, ())
     assert not north.record_set.state.count("address"), "there is nothing to end"
@@ -39,20 +39,20 @@ def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
 
 
 def test_a_node_says_the_same_once() -> None:
-    north = still(World(), NORTH)
+    north = create_standalone_core(MemoryCoalition(), NORTH)
     for _ in range(3):
         publish_addresses(north, (HERE,))
     assert north.record_set.state.count("address") == 1
 
 
 def test_a_new_address_is_used_at_once() -> None:
-    north = still(World(), NORTH)
+    north = create_standalone_core(MemoryCoalition(), NORTH)
     publish_addresses(north, (HERE,))
     assert GovernanceChanged() in north.drain_outbox(), "the node would read it a minute later"
 
 
 def test_an_address_that_cannot_be_dialled_harms_no_other() -> None:
-    north = still(World(), NORTH)
+    north = create_standalone_core(MemoryCoalition(), NORTH)
     publish_addresses(north, ("/unix/socket", "/ip4/10.0.0.1/tcp/0", HERE, "words"))
     assert get_published_addresses(north) == {NODE: (HERE,)}
 

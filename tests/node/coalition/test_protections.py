@@ -7,7 +7,7 @@ import pytest
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.protections import PolicyComparison
 from comity.protocol.bodies.governance import AssetRule, Release
-from world import policy_body
+from memory_coalition import build_policy_body
 
 NORTH, SOUTH = "north.example", "south.example"
 
@@ -32,7 +32,7 @@ def release(member=NORTH, approvals=("officer",), *, each_version=False):
 )
 def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before, after, is_lost):
     assets = (AssetRule("*/export", "shared"),)
-    policies = (policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
+    policies = (build_policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
     lost = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
     assert lost == ["restrict which partners can receive copies of it"] * is_lost
 

@@ -15,8 +15,14 @@ from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column
-from command_line import comity
-from houses import draft, join, make_member, short_folder, sign
+from command_line import run_comity
+from in_process_nodes import (
+    create_member,
+    create_short_temp_dir,
+    draft_test_coalition,
+    join_coalition,
+    sign_coalition_file,
+)
 
 POLICY = """\
 [[tables]]
@@ -86,16 +92,18 @@ def test_a_mistake_is_named_with_its_line(right, wrong, error):
 
 
 def test_publishing_says_the_terms_their_changes_and_names_that_fit_nothing():
-    with short_folder() as place:
-        home = make_member(place, "north.example")
-        join(sign(draft([home]), home), home)
+    with create_short_temp_dir() as place:
+        home = create_member(place, "north.example")
+        join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
 
         def published(text):
             written(text)
-            return comity("policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path).output
+            return run_comity(
+                "policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path
+            ).output
 
         assert "+ Queries may group and filter by sex (text; values female, male)." in published(POLICY)
-        assert "at least 10 individuals" in comity("coalition", "show", "--home", home.path).output
+        assert "at least 10 individuals" in run_comity("coalition", "show", "--home", home.path).output
         changed = POLICY.replace("least_group = 10", 'askers = ["nort.example"]\napproval = "data-stewart"')
         output = published(changed + '[[releases]]\ndata_class = "pooled"\nrecipients = ["*"]')
     assert re.findall(r"(.) A site shares an aggregate .* (\d+) individuals", output) == [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from attested import challenges
+from attestation_builders import sign_challenges
 from comity.node.core.challenges import RENEW_S, store_received_challenge
 from comity.node.core.peer_requests import handle_peer_request
 from comity.protocol.exchange.frames import (
@@ -12,13 +12,13 @@ from comity.protocol.exchange.frames import (
     decode_response,
     encode_frame,
 )
-from nodes import still
-from world import INSTITUTE, NORTH, SOUTH, START, World
+from memory_coalition import INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
 
 
 def test_each_challenge_is_new_and_its_author_keeps_none() -> None:
-    world = World()
-    north, institute = still(world, NORTH), still(world, INSTITUTE)
+    world = MemoryCoalition()
+    north, institute = create_standalone_core(world, NORTH), create_standalone_core(world, INSTITUTE)
     answers = [handle_peer_request(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
     taken = [store_received_challenge(institute, NORTH, each) for each in answers]
     assert taken[0].body.nonce != taken[1].body.nonce
@@ -30,12 +30,12 @@ def test_each_challenge_is_new_and_its_author_keeps_none() -> None:
 
 
 def test_a_liar_cannot_take_the_place_of_an_honest_challenger() -> None:
-    world = World()
-    institute = still(world, INSTITUTE)
+    world = MemoryCoalition()
+    institute = create_standalone_core(world, INSTITUTE)
     wrong = [
-        *challenges(world, (SOUTH,)),
-        *challenges(world, (NORTH,), START - RENEW_S - 1),
-        *challenges(world, (NORTH,), START + RENEW_S + 1),
+        *sign_challenges(world, (SOUTH,)),
+        *sign_challenges(world, (NORTH,), START - RENEW_S - 1),
+        *sign_challenges(world, (NORTH,), START + RENEW_S + 1),
         world[NORTH].certificate,
     ]
     answers = [encode_frame(RecordsFrame((each.to_bytes(),))) for each in wrong]

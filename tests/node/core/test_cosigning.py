@@ -29,73 +29,80 @@ from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.exchange.frames import CosignFrame, ProblemFrame, encode_frame
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
+from memory_coalition import ENGINES, FOUR_MEMBERS, START, MemoryCoalition, derive_test_key
 from memory_store import MemoryStore
-from nodes import still
-from older_stores import sql
-from witnessed_logs import add_records, history, shown
-from world import ENGINES, FOUR, START, World, key
+from older_stores import execute_sql
+from virtual_time_nodes import create_standalone_core
+from witness_simulation import add_records, build_cosign_request, build_log_leaves
 
-A, B, C, _ = FOUR
+A, B, C, _ = FOUR_MEMBERS
 
 
 def node_of(member: str, node: str = "n1") -> str:
     return f"spiffe://{member}/node/{node}"
 
 
-def log_of(world: World, member: str, anew: int = 0) -> str:
+def log_of(world: MemoryCoalition, member: str, anew: int = 0) -> str:
     return build_log_origin(member, world.genesis.id, world[member].node.signer.public_key, anew)
 
 
 def show(
-    witness: CoalitionCore, world: World, leaves: list[bytes], old: int = 0, anew: int = 0, by: str = A
+    witness: CoalitionCore,
+    world: MemoryCoalition,
+    leaves: list[bytes],
+    old: int = 0,
+    anew: int = 0,
+    by: str = A,
 ) -> bool:
     """Whether a witness cosigns some leaves."""
-    frame = shown(world[by].node, log_of(world, by, anew), leaves, old)
+    frame = build_cosign_request(world[by].node, log_of(world, by, anew), leaves, old)
     return bool(handle_cosign_request(witness, frame, node_of(by)).line)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "later"), [(1, 1), (1, 2), (4, 4), (4, 8), (4, 9), (7, 8), (7, 7), (6, 33)])
 def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: int) -> None:
-    world = World()
-    witness = still(world, B)
-    assert show(witness, world, history("one", size))
+    world = MemoryCoalition()
+    witness = create_standalone_core(world, B)
+    assert show(witness, world, build_log_leaves("one", size))
     for name in ("two", "three"):
-        assert not show(witness, world, history(name, later, size - 1), size)
+        assert not show(witness, world, build_log_leaves(name, later, size - 1), size)
     ((_, first),) = list_log_fork_proofs(witness)
     assert (first.certificate.node, first.checkpoint.size) == (node_of(A), size)
-    assert show(witness, world, history("one", later), size)
+    assert show(witness, world, build_log_leaves("one", later), size)
 
 
 @pytest.mark.slow
 def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
-    world = World()
-    witness = still(world, B)
-    assert show(witness, world, history("one", 3))
-    assert show(witness, world, history("one", 3), by=C)
-    cosigned = [show(witness, world, history("one", 1), anew=1 + each) for each in range(LOGS_MAX + 2)]
+    world = MemoryCoalition()
+    witness = create_standalone_core(world, B)
+    assert show(witness, world, build_log_leaves("one", 3))
+    assert show(witness, world, build_log_leaves("one", 3), by=C)
+    cosigned = [
+        show(witness, world, build_log_leaves("one", 1), anew=1 + each) for each in range(LOGS_MAX + 2)
+    ]
     assert sum(cosigned) == LOGS_MAX - 1
-    assert not show(witness, world, history("two", 3))
+    assert not show(witness, world, build_log_leaves("two", 3))
     assert any(note.startswith(C.encode()) for note in list_cosigned_notes(witness))
 
 
 def test_a_second_node_with_the_same_key_gets_no_second_history() -> None:
-    world = World()
-    witness = still(world, B)
+    world = MemoryCoalition()
+    witness = create_standalone_core(world, B)
     witness.admit_records(
         [world[A].certify("n2", key=world[A].node.signer.public_key, transport_key=bytes(32))]
     )
-    assert show(witness, world, history("one", 3))
-    frame = shown(world[A].node, log_of(world, A), history("two", 3))
+    assert show(witness, world, build_log_leaves("one", 3))
+    frame = build_cosign_request(world[A].node, log_of(world, A), build_log_leaves("two", 3))
     assert not handle_cosign_request(witness, frame, node_of(A, "n2")).line
     assert len(list_log_fork_proofs(witness)) == 1
 
 
 def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
     """The root at the old size is too short to be a hash."""
-    world = World()
-    witness, origin = still(world, B), log_of(world, A)
-    assert show(witness, world, history("one", 4))
+    world = MemoryCoalition()
+    witness, origin = create_standalone_core(world, B), log_of(world, A)
+    assert show(witness, world, build_log_leaves("one", 4))
     note = sign_note(str(Checkpoint(origin, 5, hash_children(b"x", bytes(32)))), origin, world[A].node.signer)
     frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.to_bytes()).to_bytes(), b"x")
     assert not handle_cosign_request(witness, frame, node_of(A)).line
@@ -103,17 +110,22 @@ def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
 
 
 def test_a_key_that_was_revoked_gets_no_cosignature() -> None:
-    world = World()
-    witness = still(world, B)
+    world = MemoryCoalition()
+    witness = create_standalone_core(world, B)
     witness.admit_records([world[A].revoke(world[A].certificate.id)])
-    assert not show(witness, world, history("one", 3))
+    assert not show(witness, world, build_log_leaves("one", 3))
 
 
 def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
-    world = World()
-    witness, origin = still(world, B), build_log_origin(A, bytes(32), world[A].node.signer.public_key)
+    world = MemoryCoalition()
+    witness, origin = (
+        create_standalone_core(world, B),
+        build_log_origin(A, bytes(32), world[A].node.signer.public_key),
+    )
     answers = [
-        handle_cosign_request(witness, shown(world[A].node, origin, history(name, 3)), node_of(A))
+        handle_cosign_request(
+            witness, build_cosign_request(world[A].node, origin, build_log_leaves(name, 3)), node_of(A)
+        )
         for name in "ab"
     ]
     assert [(bool(each.line), len(each.held)) for each in answers] == [(True, 1), (False, 1)]
@@ -127,7 +139,7 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
 # The node whose log it is
 
 
-def begun(world: World, store: Store, clock: ManualClock) -> CoalitionCore:
+def begun(world: MemoryCoalition, store: Store, clock: ManualClock) -> CoalitionCore:
     core = CoalitionCore(
         NodeIdentity(A, node_of(A), world[A].node),
         store,
@@ -145,9 +157,9 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
     """Give a node a cosignature on its newest checkpoint. The witness takes `before` for a part of the text."""
     request, _ = core.log.build_cosign_request(witness)
     text = (request.note + before).decode().removesuffix("\n") if before else parse_note(request.note).text
-    line = cosign(SignedNote(text, ()), witness, key(witness), core.clock.now() + ahead_s)
+    line = cosign(SignedNote(text, ()), witness, derive_test_key(witness), core.clock.now() + ahead_s)
     reply = WitnessReply(
-        [build_cosigner_verifier(witness, key(witness).public_key)], before + str(line).encode()
+        [build_cosigner_verifier(witness, derive_test_key(witness).public_key)], before + str(line).encode()
     )
     core.log.process_witness_reply(witness, request, reply, list_node_certificates(core, node_of(A)))
 
@@ -161,7 +173,7 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
     ],
 )
 def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: str) -> None:
-    core = begun(World(), MemoryStore(), ManualClock(START))
+    core = begun(MemoryCoalition(), MemoryStore(), ManualClock(START))
     assert core.log.sign_checkpoint()
     take(core, "w", **lie)
     assert (core.log.list_cosignatures(), problem in core.log.problems["w"]) == ([], True)
@@ -172,7 +184,7 @@ def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: s
 def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
     """That would show the record after it as late."""
     clock = ManualClock(START)
-    core = begun(World(), MemoryStore(), clock)
+    core = begun(MemoryCoalition(), MemoryStore(), clock)
     assert core.log.sign_checkpoint()
     add_records(core, 1, Random(1))
     clock.set_now(START + HOUR_S)
@@ -190,7 +202,7 @@ def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
 )
 def test_a_refusal_is_named(code: str, problem: str) -> None:
     said = parse_peer_witness_reply(
-        still(World(), A), node_of(B), encode_frame(ProblemFrame(code=code))
+        create_standalone_core(MemoryCoalition(), A), node_of(B), encode_frame(ProblemFrame(code=code))
     ).problem
     assert problem in said if problem else not said
 
@@ -202,7 +214,7 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
 ) -> None:
     """At the rates at which most checkpoints stay. The first two and the newest stay in any case."""
     clock, random = ManualClock(START), Random(1)
-    core = begun(World(), MemoryStore(), clock)
+    core = begun(MemoryCoalition(), MemoryStore(), clock)
     for _ in range(256 // records):
         add_records(core, records, random)
         clock.advance(every_s)
@@ -233,13 +245,13 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
     ],
 )
 def test_an_edited_store_crashes_nothing(edit: str, tmp_path: Path, *, stops: bool) -> None:
-    world, clock, path = World(), ManualClock(START), tmp_path / "store"
+    world, clock, path = MemoryCoalition(), ManualClock(START), tmp_path / "store"
     core = begun(world, Store(path), clock)
     add_records(core, 70, Random(1))
     core.log.sign_checkpoint()
     take(core, "w")
     core.store.close()
-    sql(path, edit)
+    execute_sql(path, edit)
     core = begun(world, Store(path), clock)
     add_records(core, 1, Random(2))
     core.log.sign_checkpoint()

@@ -8,18 +8,18 @@ import pytest
 
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.contradictions import get_version_slot
-from crashing import Death, Story
-from world import ENGINES, FOUR, NORTH, SOUTH, World
+from crash_points import CrashKind, CrashScenario
+from memory_coalition import ENGINES, FOUR_MEMBERS, NORTH, SOUTH, MemoryCoalition
 
 pytestmark = pytest.mark.slow
 
 ASSET = "plain/a"
 
 
-def told(victim: str, dies_at: int | None, death: Death) -> Story:
-    story = Story(World(FOUR), victim, dies_at, death)
+def told(victim: str, dies_at: int | None, death: CrashKind) -> CrashScenario:
+    story = CrashScenario(MemoryCoalition(FOUR_MEMBERS), victim, dies_at, death)
     for run in ("run-1", "run-2"):
-        story.make(NORTH, ASSET, run)
+        story.materialize_asset(NORTH, ASSET, run)
     return story
 
 
@@ -30,7 +30,7 @@ def boundaries(victim: str) -> Iterator[int]:
     yield from range(story.passed)
 
 
-def check(story: Story) -> None:
+def check(story: CrashScenario) -> None:
     """What everybody sees of a node that died once."""
     assert story.auditor.drain_contradictions() == (), "it said two things"
     for core in story.cores.values():
@@ -57,7 +57,7 @@ def check(story: Story) -> None:
 
 @pytest.mark.parametrize("death", ["kill", "power", "set_back", "disk"])
 @pytest.mark.parametrize("victim", [NORTH, SOUTH], ids=["requester", "voter"])
-def test_killed_at_every_boundary(victim: str, death: Death) -> None:
+def test_killed_at_every_boundary(victim: str, death: CrashKind) -> None:
     """Before and after each commit, and before each message: once in each run.
 
     Whoever comes back is asked again what it was asked before, with a record at hand that makes its answer another.

@@ -17,9 +17,9 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
 from comity.protocol.serialization.identifiers import sha256
-from nodes import RunningNode, running, until
-from stepping import make, step, submit
-from world import BOARD, INSTITUTE, NORTH, SOUTH, World
+from core_steps import build_step_request, record_first_output, submit_and_wait
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
 
 FAR_S = 10_000.0
 """Longer than any test: the pull of every few seconds does not come."""
@@ -31,35 +31,39 @@ def no_pull(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def four() -> AsyncGenerator[tuple[World, dict[str, RunningNode]]]:
-    world = World()
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+async def four() -> AsyncGenerator[tuple[MemoryCoalition, dict[str, VirtualTimeNode]]]:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         yield world, nodes
 
 
-async def apart(nodes: dict[str, RunningNode], left: str, *rights: str) -> None:
+async def apart(nodes: dict[str, VirtualTimeNode], left: str, *rights: str) -> None:
     """Take the connections of one node to some others."""
     network = nodes[left].network
     for right in rights:
-        network.separate(nodes[left].peer, nodes[right].peer)
-    await until(lambda: not nodes[left].service.get_connected_members() & set(rights))
+        network.disconnect_pair(nodes[left].peer, nodes[right].peer)
+    await advance_time_until(lambda: not nodes[left].service.get_connected_members() & set(rights))
 
 
-def tells(world: World, nodes: dict[str, RunningNode], name: str) -> bytes:
+def tells(world: MemoryCoalition, nodes: dict[str, VirtualTimeNode], name: str) -> bytes:
     """A member takes back a credential of its own. Returns the revocation's id."""
     revocation = world[name].revoke(world[name].credentials["automation/main"][1].id)
     nodes[name].core.publish([revocation])
     return revocation.id
 
 
-async def news_reach_all(world: World, nodes: dict[str, RunningNode], within_s: float = 120.0) -> None:
+async def news_reach_all(
+    world: MemoryCoalition, nodes: dict[str, VirtualTimeNode], within_s: float = 120.0
+) -> None:
     revocation = tells(world, nodes, NORTH)
     await nodes[NORTH].service.call(lambda: None)
-    await until(lambda: all(holds(node, revocation) for node in nodes.values()), within_s)
+    await advance_time_until(lambda: all(holds(node, revocation) for node in nodes.values()), within_s)
 
 
-def holds(node: RunningNode, record: bytes) -> bool:
+def holds(node: VirtualTimeNode, record: bytes) -> bool:
     return node.core.record_set.peek(record) is not None
 
 
@@ -76,14 +80,14 @@ async def test_news_that_no_offer_brought_are_pulled(autojump_clock, no_pull: No
         # As `publish` does it, without the offer: of a lost one nobody hears again.
         nodes[NORTH].core.admit_records([revocation], own=True)
         await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: all(holds(node, revocation.id) for node in nodes.values()), 5)
+        await advance_time_until(lambda: all(holds(node, revocation.id) for node in nodes.values()), 5)
 
 
 @pytest.mark.slow
 async def test_without_gossip_the_next_pull_brings_them(
     autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.GOSSIP", False)
+    monkeypatch.setattr("virtual_time_nodes.GOSSIP", False)
     async with four() as (world, nodes):
         await apart(nodes, NORTH, SOUTH, INSTITUTE)
         await news_reach_all(world, nodes, 30)
@@ -94,15 +98,17 @@ async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump_clock, 
     async with four() as (world, nodes):
         asset = "clinic-north.example/plain/a"
 
-        def generation(node: RunningNode) -> int:
+        def generation(node: VirtualTimeNode) -> int:
             heads = node.store.list_heads(asset, "", coalition=node.core.coalition)
             return heads[0].generation if heads else 0
 
         # Of an asset that it knows nothing of it pulls the first that it hears of; of one that it knows, each newer.
         for number in (1, 2):
-            answer = await submit(nodes[NORTH], world, step("plain/a", run=f"run-{number}"))
-            await make(nodes[NORTH], answer, b"version %d" % number)
-            await until(lambda number=number: generation(nodes[BOARD]) == number, 5)
+            answer = await submit_and_wait(
+                nodes[NORTH], world, build_step_request("plain/a", run=f"run-{number}")
+            )
+            await record_first_output(nodes[NORTH], answer, b"version %d" % number)
+            await advance_time_until(lambda number=number: generation(nodes[BOARD]) == number, 5)
 
 
 @pytest.mark.slow
@@ -218,7 +224,7 @@ async def test_nobody_tells_faster_than_the_pace(autojump_clock, no_pull: None) 
                 await trio.sleep_forever()
             nodes[NORTH].core.outbox.append(Announcement((sha256(bytes([index])),), ()))
             await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: len(times) >= 2)
+        await advance_time_until(lambda: len(times) >= 2)
         with trio.move_on_after(2):
             await trio.sleep_forever()
         gaps = [after - before for before, after in pairwise(times)]

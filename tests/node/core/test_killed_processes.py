@@ -20,24 +20,35 @@ from typing import Any
 import pytest
 import trio
 
-import mortal_node
-from api_calls import equip, step
+import crashing_node
+from api_calls import build_step_request, publish_automation_credential
 from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import NodeReadyInfo, read_node_directory, run_node
 from comity.node.store.queries import Store
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
-from houses import EarlierClock, RunningHouse, draft, environment, join, make_member, short_folder, sign
-from ports import free_ports
-from waiting import Wait
-from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH
+from in_process_nodes import (
+    BackdatedStartClock,
+    InProcessNode,
+    build_clean_environment,
+    create_member,
+    create_short_temp_dir,
+    draft_test_coalition,
+    join_coalition,
+    sign_coalition_file,
+)
+from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH
+from ports import find_free_ports
+from waiting import PollTimer
 
 pytestmark = [pytest.mark.slow]
 
 READY_S = 60.0
 DECIDED_S = 60.0
-COMMITS = [f"{when} the commit of {kind}" for kind in mortal_node.COMMITS for when in ("before", "after")]
+COMMITS = [
+    f"{when} the commit of {kind}" for kind in crashing_node.COMMITTED_KINDS for when in ("before", "after")
+]
 MESSAGES = ["before ask 1", "before ask 2", "before ask 3", "after answer 1", "after answer 2"]
 CHOSEN = ["before ask 2", "after the commit of start", "after the commit of actuation"]
 """Kills during the vote, during the work, and after it. `test_crashes.py` tries all boundaries in memory."""
@@ -63,16 +74,16 @@ class Victim:
         assert word in said, said
         return said[word]
 
-    async def start(self) -> RunningHouse:
+    async def start(self) -> InProcessNode:
         assert self.program.stdin is not None
         self.program.stdin.write(json.dumps({"home": str(self.home.path)}).encode() + b"\n")
         self.program.stdin.flush()
         self.pid = await self.heard("ready")
         ready = NodeReadyInfo("", "", "", 0, (), self.home.socket)
-        return RunningHouse(self.home, ready, trio.Event(), trio.Event())
+        return InProcessNode(self.home, ready, trio.Event(), trio.Event())
 
     def dies(self, boundary: str) -> None:
-        mortal_node.doom(self.home.path).write_text(boundary)
+        crashing_node.get_crash_point_path(self.home.path).write_text(boundary)
 
     async def dead(self) -> None:
         """Wait until the boundary was reached."""
@@ -87,16 +98,16 @@ class Victim:
 class Site:
     homes: dict[str, NodeDirectory]
     victim: Victim
-    nodes: dict[str, RunningHouse]
+    nodes: dict[str, InProcessNode]
 
 
 def start_program() -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-P", str(Path(mortal_node.__file__))],
+        [sys.executable, "-P", str(Path(crashing_node.__file__))],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         bufsize=0,
-        env=environment(),
+        env=build_clean_environment(),
         start_new_session=True,
     )
 
@@ -104,27 +115,27 @@ def start_program() -> subprocess.Popen[bytes]:
 @asynccontextmanager
 async def site(member: str, *others: str) -> AsyncGenerator[Site]:
     """Others' nodes over libp2p in this process, and a program in which the victim's runs."""
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         homes = {
-            name: make_member(place, name, listen=f"127.0.0.1:{port}")
-            for name, port in zip(FOUR, free_ports(len(FOUR)), strict=True)
+            name: create_member(place, name, listen=f"127.0.0.1:{port}")
+            for name, port in zip(FOUR_MEMBERS, find_free_ports(len(FOUR_MEMBERS)), strict=True)
         }
-        file = draft(list(homes.values()))
+        file = draft_test_coalition(list(homes.values()))
         for home in homes.values():
-            file = sign(file, home)
+            file = sign_coalition_file(file, home)
         for home in homes.values():
-            join(file, home)
+            join_coalition(file, home)
         program = start_program()
         try:
             async with trio.open_nursery() as nursery:
-                nodes: dict[str, RunningHouse] = {}
+                nodes: dict[str, InProcessNode] = {}
                 for name in others:
                     nodes[name] = await beside(nursery, homes[name])
                 victim = Victim(homes[member], program)
                 yield Site(homes, victim, nodes)
                 await victim.kill()
                 for node in nodes.values():
-                    await node.end()
+                    await node.shut_down()
         finally:
             os.killpg(program.pid, signal.SIGKILL)
             program.wait()
@@ -134,44 +145,46 @@ async def site(member: str, *others: str) -> AsyncGenerator[Site]:
         check({name: homes[name] for name in (member, *others)}, member)
 
 
-async def beside(nursery: trio.Nursery, home: NodeDirectory) -> RunningHouse:
+async def beside(nursery: trio.Nursery, home: NodeDirectory) -> InProcessNode:
     """A node of this process."""
     stop, ended = trio.Event(), trio.Event()
 
     async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
         try:
             await run_node(
-                read_node_directory(home), ready=task_status.started, clock=EarlierClock(), stop=stop
+                read_node_directory(home), ready=task_status.started, clock=BackdatedStartClock(), stop=stop
             )
         finally:
             ended.set()
 
-    return RunningHouse(home, await nursery.start(run), stop, ended)
+    return InProcessNode(home, await nursery.start(run), stop, ended)
 
 
-async def made(house: RunningHouse, run: str) -> bool:
+async def made(house: InProcessNode, run: str) -> bool:
     """Run a step as an orchestrator does. Returns whether it is made; not where the node dies on the way."""
     try:
-        answer = await house.ask(lambda client: client.submit_step(step("plain/a", run=run, wait_s=15.0)))
+        answer = await house.call_api(
+            lambda client: client.submit_step(build_step_request("plain/a", run=run, wait_s=15.0))
+        )
         if answer.outcome != "execute":
             return False
         (output,) = answer.outputs
-        started = await house.ask(
+        started = await house.call_api(
             lambda client: client.start_output(StartRequest(answer.intent, output.asset))
         )
         content = sha256(f"{run} {started.start}".encode()).hex()
         form = MaterializationRequest(answer.intent, started.start, output.asset, content, 1, "text/csv")
-        await house.ask(lambda client: client.record_materialization(form))
+        await house.call_api(lambda client: client.record_materialization(form))
     except NodeError as exc:
         # Recorded before the kill.
         return exc.code in ("permit_used", "slot_taken")
     return True
 
 
-async def until_made(house: RunningHouse, run: str) -> None:
-    wait = Wait(DECIDED_S)
+async def until_made(house: InProcessNode, run: str) -> None:
+    wait = PollTimer(DECIDED_S)
     while not await made(house, run):
-        await wait.let_run()
+        await wait.pause_async()
 
 
 def check(homes: dict[str, NodeDirectory], victim: str) -> None:
@@ -213,16 +226,16 @@ PLACES: dict[str, Callable[[Any], tuple[Any, ...]]] = {
 async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool) -> None:
     async with site(NORTH, SOUTH, INSTITUTE, BOARD) as here:
         house = await here.victim.start()
-        await equip(house)
+        await publish_automation_credential(house)
         for boundary in COMMITS + MESSAGES if thorough else CHOSEN:
-            await house.until(lambda status: status["reachable"] == 4)
+            await house.wait_for_status(lambda status: status["reachable"] == 4)
             here.victim.dies(boundary)
             assert not await made(house, boundary), f"it lives on {boundary}"
             await here.victim.dead()
             house = await here.victim.start()
             # The same run is gone on with.
             await until_made(house, boundary)
-        heads = await house.ask(lambda client: client.get_lineage("plain/a"), "reader")
+        heads = await house.call_api(lambda client: client.get_lineage("plain/a"), "reader")
         assert heads["actuations"]
 
 
@@ -231,9 +244,9 @@ async def test_a_voters_process_is_killed_at_each_boundary() -> None:
     async with site(SOUTH, NORTH, INSTITUTE) as here:
         house = await here.victim.start()
         north = here.nodes[NORTH]
-        await equip(north)
+        await publish_automation_credential(north)
         for boundary in (*VOTES, "after the answer"):
-            await house.until(lambda status: status["reachable"] == 3)
+            await house.wait_for_status(lambda status: status["reachable"] == 3)
             if boundary in VOTES:
                 here.victim.dies(boundary)
                 async with trio.open_nursery() as nursery:

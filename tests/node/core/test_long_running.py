@@ -23,10 +23,10 @@ from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
 from comity.node.views import intents_and_decisions
 from comity.protocol.limits import LEASE_S
 from comity.protocol.serialization.identifiers import sha256
-from nodes import RunningNode, running, until
-from simulation import Simulation, naysayer
-from stepping import defaults, make, step, submit
-from world import BOARD, INSTITUTE, NORTH, SOUTH, Organization, World
+from core_steps import build_step_defaults, build_step_request, record_first_output, submit_and_wait
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, MemoryCoalition, MemoryOrganization
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
+from voting_simulation import Simulation, vote_always_refuse
 
 pytestmark = pytest.mark.slow
 
@@ -38,9 +38,11 @@ def few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requester, "CACHED_FINISHED_INTENTS_MAX", KEPT)
 
 
-async def decide(node: RunningNode, world: World, count: int, first: int = 0) -> None:
+async def decide(node: VirtualTimeNode, world: MemoryCoalition, count: int, first: int = 0) -> None:
     for number in range(first, first + count):
-        answer = await submit(node, world, step(f"plain/x{number}", run=f"other-{number}"))
+        answer = await submit_and_wait(
+            node, world, build_step_request(f"plain/x{number}", run=f"other-{number}")
+        )
         assert answer.outcome == "execute"
 
 
@@ -73,10 +75,10 @@ def news(core: CoalitionCore) -> None:
 async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.testing.MockClock) -> None:
     # Those of tests before this one, which are held so that their number stays.
     others = intents_in_memory()
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
-        waiting = await submit(north, world, step("pooled"))
+        waiting = await submit_and_wait(north, world, build_step_request("pooled"))
         assert waiting.outcome == "defer"
         await decide(north, world, 2 * KEPT)
         before, cost = len(intents_in_memory()), calls(lambda: news(north.core))
@@ -87,19 +89,25 @@ async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.tes
         assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT}
         await decide(north, world, 1, first=7 * KEPT)
         assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT + 1}
-        few = calls(north.reborn().core.resume_intents)
+        few = calls(north.create_restarted_node().core.resume_intents)
         await decide(north, world, 5 * KEPT, first=8 * KEPT)
-        assert calls(north.reborn().core.resume_intents) == few
+        assert calls(north.create_restarted_node().core.resume_intents) == few
 
 
 async def test_nothing_of_a_decision_stays_in_memory(autojump_clock: trio.testing.MockClock) -> None:
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north, holdings = nodes[NORTH], [node.core.record_set for node in nodes.values()]
         for number in range(2):
-            await make(north, await submit(north, world, step(f"plain/x{number}", run=f"run-{number}")), b"x")
+            await record_first_output(
+                north,
+                await submit_and_wait(
+                    north, world, build_step_request(f"plain/x{number}", run=f"run-{number}")
+                ),
+                b"x",
+            )
             assert all(held._execution and held._ids_by_subject for held in holdings)
-            await until(
+            await advance_time_until(
                 lambda: not any(held._execution or held._ids_by_subject for held in holdings),
                 3 * EVICT_AFTER_S,
             )
@@ -113,29 +121,29 @@ async def test_an_old_intent_is_answered_as_a_new_one(
 ) -> None:
     """Whatever became of it, and whether it is no more in memory or of a process before this one."""
     monkeypatch.setattr(requester, "VOTE_REQUESTS_PER_INTENT_MAX", 2)
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
         north = nodes[NORTH]
         core = north.core
         await nodes[SOUTH].stop()
-        outvoted = await file(north, world, step("plain/a", run="run-1"))
+        outvoted = await file(north, world, build_step_request("plain/a", run="run-1"))
         core.dispatch_requester_event(no_of(world[SOUTH], core, outvoted))
-        await until(lambda: standing(core, outvoted) == "permitted")
-        refused = await submit(north, world, step("forbidden/a", run="run-2"))
-        withdrawn = await submit(north, world, step("pooled", run="run-3"))
+        await advance_time_until(lambda: standing(core, outvoted) == "permitted")
+        refused = await submit_and_wait(north, world, build_step_request("forbidden/a", run="run-2"))
+        withdrawn = await submit_and_wait(north, world, build_step_request("pooled", run="run-3"))
         await north.service.call(lambda: steps.withdraw_intent(core, bytes.fromhex(withdrawn.intent)))
         await nodes[BOARD].stop()
-        expired = await file(north, world, step("pooled", run="run-4"))
-        await until(lambda: asked(core, expired).request_count == 2)
+        expired = await file(north, world, build_step_request("pooled", run="run-4"))
+        await advance_time_until(lambda: asked(core, expired).request_count == 2)
         core.dispatch_requester_event(
             VoterAbstained(BOARD, asked(core, expired).require_last_vote_request().id, "clock")
         )
-        await until(lambda: standing(core, expired) == "expired")
+        await advance_time_until(lambda: standing(core, expired) == "expired")
         for name in (SOUTH, BOARD):
-            back = nodes[name] = nodes[name].reborn()
+            back = nodes[name] = nodes[name].create_restarted_node()
             back.transport.set_peers([each.peer for each in nodes.values() if each.name != name])
             await nursery.start(back.run)
-        await until(
+        await advance_time_until(
             lambda: all(node.core.voter.is_ready_to_vote(node.core.clock.now()) for node in nodes.values())
         )
         ids = [bytes.fromhex(each.intent) for each in (outvoted, refused, withdrawn, expired)]
@@ -149,7 +157,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         assert [need.code for need in asked(core, expired).needs] == ["approval"]
         await decide(north, world, KEPT + 1)
         assert all(core.requester.peek(i) is None for i in ids)
-        later = north.reborn().core
+        later = north.create_restarted_node().core
         later.resume_intents()
         for node in (core, later):
             assert [
@@ -164,23 +172,28 @@ async def test_an_old_intent_is_answered_as_a_new_one(
 
 async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.MockClock) -> None:
     """It is found by its step, begun, and asked for again after its permit ran out, however many came after it."""
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
-        old, lapsed = [await submit(north, world, step(f"plain/{name}", run=name)) for name in "ab"]
+        old, lapsed = [
+            await submit_and_wait(north, world, build_step_request(f"plain/{name}", run=name))
+            for name in "ab"
+        ]
         await decide(north, world, KEPT + 1)
-        assert (await submit(north, world, step("plain/a", run="a"))).intent == old.intent
+        assert (
+            await submit_and_wait(north, world, build_step_request("plain/a", run="a"))
+        ).intent == old.intent
         await decide(north, world, KEPT + 1, first=KEPT + 1)
-        await make(north, old, b"x")
+        await record_first_output(north, old, b"x")
         await decide(north, world, KEPT + 1, first=2 * KEPT + 2)
         with pytest.raises(RequestRefusedError, match="already used to write this output"):
-            await make(north, old, b"x")
+            await record_first_output(north, old, b"x")
         autojump_clock.jump(LEASE_S)
         await decide(north, world, KEPT + 1, first=3 * KEPT + 3)
-        again = await submit(north, world, step("plain/b", run="b"))
+        again = await submit_and_wait(north, world, build_step_request("plain/b", run="b"))
         assert (again.intent, again.outcome) == (lapsed.intent, "execute")
         assert again.permit != lapsed.permit
-        await make(north, again, b"x")
+        await record_first_output(north, again, b"x")
         await decide(north, world, KEPT + 1, first=4 * KEPT + 4)
         assert decisions.resolve_step_decision(north.core, bytes.fromhex(again.intent)).permit == again.permit
 
@@ -188,24 +201,26 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
 async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
-        waiting = await submit(north, world, step("pooled"))
+        waiting = await submit_and_wait(north, world, build_step_request("pooled"))
         now = north.core.clock.now()
         with north.store.open_batch():
             for number in range(QUERY_ROWS_MAX + 100):
                 since = sha256(str(number).encode())
                 north.store.save_intent(IntentRow(since, "run", "step", since, "permitted", b"", now + 1))
-        back = north.reborn().core
+        back = north.create_restarted_node().core
         assert back.resume_intents() == 1
         assert back.waiting_at_startup == {bytes.fromhex(waiting.intent)}
         assert [each.intent.id.hex() for each in back.requester.list_active_intents()] == [waiting.intent]
 
 
-async def file(node: RunningNode, world: World, form: StepRequest) -> StepResponse:
+async def file(node: VirtualTimeNode, world: MemoryCoalition, form: StepRequest) -> StepResponse:
     """Ask, and wait for no vote."""
-    return await node.service.call(lambda: decisions.submit_step(node.core, form, defaults(world, node.name)))
+    return await node.service.call(
+        lambda: decisions.submit_step(node.core, form, build_step_defaults(world, node.name))
+    )
 
 
 def asked(core: CoalitionCore, answer: StepResponse) -> TrackedIntent:
@@ -218,10 +233,10 @@ def standing(core: CoalitionCore, answer: StepResponse) -> str:
     return asked(core, answer).status
 
 
-def no_of(member: Organization, core: CoalitionCore, answer: StepResponse) -> VoteArrived:
+def no_of(member: MemoryOrganization, core: CoalitionCore, answer: StepResponse) -> VoteArrived:
     """A vote against what everybody else permits."""
     tracked = asked(core, answer)
     ask = tracked.require_last_vote_request()
     said = member.voter.handle(core.clock.now(), VoteRequestArrived(ask.record, tracked.attached))
     (vote,) = (effect.vote for effect in said if isinstance(effect, SendVote))
-    return VoteArrived(ask.id, naysayer(Simulation(World(), seed=1), member, vote)[0])
+    return VoteArrived(ask.id, vote_always_refuse(Simulation(MemoryCoalition(), seed=1), member, vote)[0])

@@ -36,11 +36,18 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import KINDS
+from core_steps import build_step_request, record_first_output, submit_and_wait
+from memory_coalition import INSTITUTE, NORTH, SOUTH, START, YEAR, MemoryCoalition
 from memory_network import MemoryNetwork
 from memory_store import MemoryStore
-from nodes import Inline, RunningNode, TrioClock, running, still, until
-from stepping import make, step, submit
-from world import INSTITUTE, NORTH, SOUTH, START, YEAR, World
+from virtual_time_nodes import (
+    InlineRunner,
+    TrioClock,
+    VirtualTimeNode,
+    advance_time_until,
+    create_standalone_core,
+    run_virtual_nodes,
+)
 
 PEER = f"spiffe://{NORTH}/node/n1"
 DECISIONS = ("permit", "refusal")
@@ -63,31 +70,35 @@ def decisions(store: Any) -> set[bytes]:
 async def test_a_restored_node_gets_its_own_decisions_back(
     autojump_clock: trio.testing.MockClock, *, kept: bool
 ) -> None:
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
-        await make(north, await submit(north, world, step("plain/a")), b"before the backup")
+        await record_first_output(
+            north, await submit_and_wait(north, world, build_step_request("plain/a")), b"before the backup"
+        )
         autojump_clock.jump(3_600)
         backup = backup_of(north.store) if kept else MemoryStore(sha256(b"a new store")[:16])
         autojump_clock.jump(3_600)
-        made = await submit(north, world, step("plain/b", run="run-2"))
-        await make(north, made, b"after it")
-        refused = await submit(north, world, step("forbidden/a", run="run-3"))
-        waits = await submit(north, world, step("pooled", run="run-4"))
+        made = await submit_and_wait(north, world, build_step_request("plain/b", run="run-2"))
+        await record_first_output(north, made, b"after it")
+        refused = await submit_and_wait(north, world, build_step_request("forbidden/a", run="run-3"))
+        waits = await submit_and_wait(north, world, build_step_request("pooled", run="run-4"))
         await south.service.fetch_head(f"{NORTH}/plain/b", "")
-        await until(lambda: len(decisions(north.store)) == 3)
+        await advance_time_until(lambda: len(decisions(north.store)) == 3)
         wanted = decisions(north.store)
-        await until(lambda: wanted - decisions(backup) <= decisions(south.store))
+        await advance_time_until(lambda: wanted - decisions(backup) <= decisions(south.store))
         await north.stop()
 
         # A node says so when it finds its store empty, or restored.
         backup.mark_as_copy(north.core.clock.now())
         north.store = backup
-        again = north.reborn()
+        again = north.create_restarted_node()
         again.transport.set_peers([south.peer, institute.peer])
         await nursery.start(again.run)
-        await until(lambda: decisions(again.store) == wanted)
+        await advance_time_until(lambda: decisions(again.store) == wanted)
         (head,) = again.store.list_heads(f"{NORTH}/plain/b")
         assert south.store.list_heads(f"{NORTH}/plain/b") == [head]
         # They are history: nobody asks, starts or waits for them again.
@@ -95,7 +106,7 @@ async def test_a_restored_node_gets_its_own_decisions_back(
             record = again.core.record_set.get(bytes.fromhex(answer.intent))
             assert get_intent_status(again.core, record) is not None
             assert again.core.requester.get_tracked_intent(record.id) is None
-        await until(
+        await advance_time_until(
             lambda: all(
                 build_lost_records_request(again.core, node.peer.name) is None for node in (south, institute)
             )
@@ -116,7 +127,10 @@ def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
 
 
 def test_a_new_store_has_lost_nothing_and_one_that_replaces_another_everything() -> None:
-    new, replacing = still(World(), NORTH), still(World(), NORTH)
+    new, replacing = (
+        create_standalone_core(MemoryCoalition(), NORTH),
+        create_standalone_core(MemoryCoalition(), NORTH),
+    )
     replacing.store.mark_as_copy(START)
     assert determine_loss_start_time(new) == START - MARGIN_S
     assert determine_loss_start_time(replacing) == START - YEAR - MARGIN_S
@@ -125,7 +139,7 @@ def test_a_new_store_has_lost_nothing_and_one_that_replaces_another_everything()
 async def test_records_that_a_node_writes_after_its_start_are_not_lost(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    node = RunningNode(World()[NORTH], MemoryNetwork(Random(1)), TrioClock())
+    node = VirtualTimeNode(MemoryCoalition()[NORTH], MemoryNetwork(Random(1)), TrioClock())
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
         autojump_clock.jump(3_600)
@@ -154,10 +168,10 @@ class SlowPeer:
 async def test_pulls_do_not_wait_until_all_lost_records_are_back(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    south, peer = still(World(), SOUTH), SlowPeer()
+    south, peer = create_standalone_core(MemoryCoalition(), SOUTH), SlowPeer()
     south.node_versions[PEER] = "1"
     south.store.save(RecordLossRow(south.coalition, south.store.incarnation, 0))
-    service = CoalitionService(south, Inline())
+    service = CoalitionService(south, InlineRunner())
     service._transport = peer
     with trio.move_on_after(5 * PULL_EVERY_S):
         await service._sync_with_peer(PEER, trio.Event())
@@ -165,8 +179,8 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
 
 
 def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
-    world = World()
-    north, south = still(world, NORTH), still(world, SOUTH)
+    world = MemoryCoalition()
+    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
     # A hundred share each second, and between the two times lie several windows.
     times = [START - 300_000 + number % 2 * 299_000 for number in range(200)]
     own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
@@ -179,16 +193,16 @@ def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
 
 def test_one_answer_covers_a_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
-    world = World()
-    south, record = still(world, SOUTH), world[NORTH].intent("plain/a", at=START)
+    world = MemoryCoalition()
+    south, record = create_standalone_core(world, SOUTH), world[NORTH].intent("plain/a", at=START)
     south.admit_records([record])
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
 
 
 def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
-    world = World()
-    north = still(world, NORTH)
+    world = MemoryCoalition()
+    north = create_standalone_core(world, NORTH)
     north.node_versions["peer"] = "1"
     since = RecordLossRow(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
     north.store.save(since)
@@ -202,8 +216,8 @@ def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
 
 def test_earlier_releases_are_asked_for_pages_alone() -> None:
     """They say no version."""
-    world = World()
-    north, south = still(world, NORTH), still(world, SOUTH)
+    world = MemoryCoalition()
+    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
     assert isinstance(decode_response(handle_peer_request(south, encode_frame(FeedFrame()), PEER)), PageFrame)
     assert build_lost_records_request(south, PEER) is None
     handle_peer_request(south, build_feed_request(north, "south"), PEER)
@@ -217,5 +231,7 @@ def test_earlier_releases_are_asked_for_pages_alone() -> None:
 
 def test_a_peer_whose_certificate_has_ended_gets_no_lost_records() -> None:
     request = encode_frame(FeedFrame(lost=HistoryCursor(at=1)))
-    answer = decode_response(handle_peer_request(still(World(), SOUTH), request, PEER, only_feed=True))
+    answer = decode_response(
+        handle_peer_request(create_standalone_core(MemoryCoalition(), SOUTH), request, PEER, only_feed=True)
+    )
     assert answer == ProblemFrame(code="certificate_ended")

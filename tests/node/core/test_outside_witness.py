@@ -10,7 +10,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from api_calls import equip
+from api_calls import publish_automation_credential
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.gossip.no_peers import NullTransport
 from comity.node.client.audit_client import AuditClient
@@ -18,24 +18,24 @@ from comity.node.node_dir.config import read_config
 from comity.node.store.queries import Store
 from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.bodies.execution import Observation
-from command_line import comity
-from houses import DEADLINE_S, found, street
-from http_witness import DRIPS, PREFIX, HttpWitness, http_witness
-from older_stores import sql
-from proxies import proxy, secure, through
-from world import NORTH
+from command_line import run_comity
+from http_witness import ENDLESS_RESPONSE, PREFIX, HttpWitness, run_http_witness
+from in_process_nodes import DEADLINE_S, create_coalition, open_node_group
+from memory_coalition import NORTH
+from older_stores import execute_sql
+from proxies import enable_tls, run_proxy, use_proxy_environment
 
 pytestmark = pytest.mark.slow_file
 
 
 @pytest.fixture
 def witness():
-    with http_witness() as running:
+    with run_http_witness() as running:
         yield running
 
 
 def home_with(place, witness, url="", kind=4, more=""):
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     with home.config.open("a") as file:
         file.write(f'[witness]\npartners = true\n[[witness.outside]]\nkey = "{witness.key(kind)}"\n')
         file.write(f'url = "{url or witness.url}"\n{more}')
@@ -45,14 +45,14 @@ def home_with(place, witness, url="", kind=4, more=""):
 @asynccontextmanager
 async def running(home):
     """A node as it runs without libp2p."""
-    async with street() as here:
+    async with open_node_group() as here:
         house = await here.start(home, make_transport=lambda _house, _handler: NullTransport())
         yield house
-        await house.end()
+        await house.shut_down()
 
 
 async def problem(house):
-    said = await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
+    said = await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader")
     return said["problems"].get(HttpWitness.name, "")
 
 
@@ -66,12 +66,12 @@ async def register(house, witness):
 
 async def grow(house, records=1):
     for _ in range(records):
-        ((leaves,),) = sql(house.home.store, "SELECT count(*) FROM leaves")
-        await equip(house, assets=(f"*/{id(house)}_{leaves}",))
+        ((leaves,),) = execute_sql(house.home.store, "SELECT count(*) FROM leaves")
+        await publish_automation_credential(house, assets=(f"*/{id(house)}_{leaves}",))
 
 
 def is_stopped(home):
-    return any(ahead for (ahead,) in sql(home.store, "SELECT ahead FROM logs"))
+    return any(ahead for (ahead,) in execute_sql(home.store, "SELECT ahead FROM logs"))
 
 
 async def set_back(home, witness, *, without_checkpoints=False):
@@ -85,7 +85,7 @@ async def set_back(home, witness, *, without_checkpoints=False):
         assert await problem(house) == ""
     shutil.copy(copy, home.store)
     if without_checkpoints:
-        sql(home.store, "DELETE FROM checkpoints")
+        execute_sql(home.store, "DELETE FROM checkpoints")
 
 
 @pytest.mark.quick
@@ -103,15 +103,17 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
         witness.notes.clear()
         assert await problem(house) == ""
         await grow(house)
-    ((key, size, note),) = sql(home.store, "SELECT key, size, note FROM witnessed")
-    assert [(size,)] == [(witness.size(origin),)] == sql(home.store, "SELECT count(*) FROM leaves")
+    ((key, size, note),) = execute_sql(home.store, "SELECT key, size, note FROM witnessed")
+    assert [(size,)] == [(witness.size(origin),)] == execute_sql(home.store, "SELECT count(*) FROM leaves")
     assert key == witness.key()
     assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
     sent = rf"old \d+\n(\S{{44}}\n)*\n{origin}\n\d+\n\S{{44}}\n\n— {origin} \S{{92}}\n"
     assert all(re.fullmatch(sent, body.decode()) for _, body in witness.asked if body)
 
-    comity("audit", "--out", place / "report", "--home", home.path)
-    said = comity("verify", place / "report", "--roots", home.roots, "--witness", witness.key(kind)).output
+    run_comity("audit", "--out", place / "report", "--home", home.path)
+    said = run_comity(
+        "verify", place / "report", "--roots", home.roots, "--witness", witness.key(kind)
+    ).output
     assert f"Witnessed by {witness.name}, whose key you specified" in said
     assert f"{size}. Records not confirmed by a witness: 0" in said
 
@@ -139,7 +141,7 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
         (lambda _: (99, echo), "is unreachable: BadStatusLine"),
         (lambda _: (200, b""), "did not cosign"),
         (lambda _: (200, b"\xff" * 1_000_000), "does not contain a valid cosignature"),
-        (lambda text: (200, stranger.cosignature(text)), "does not contain a valid cosignature"),
+        (lambda text: (200, stranger.create_cosignature(text)), "does not contain a valid cosignature"),
         (lambda text: (200, witness.cosignature(f"{text}more\n")), "does not contain a valid cosignature"),
         (lambda text: (200, extended(text)), "does not contain a valid cosignature"),
         (lambda text: (200, witness.cosignature(text, -86_400)), "seconds behind"),
@@ -151,13 +153,13 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
             # The witness raises the size in a note, under the node's real signature.
             _, _, rest = witness.notes[origin].split("\n", 2)
             witness.shown = 200, f"{origin}\n999999\n{rest}".encode()
-            before = sql(home.store, "SELECT * FROM witnessed")
+            before = execute_sql(home.store, "SELECT * FROM witnessed")
             await grow(house)
             for witness.lie, expected in lies:
                 said = await problem(house)
                 assert expected in said
                 assert PREFIX not in said
-            assert sql(home.store, "SELECT * FROM witnessed") == before
+            assert execute_sql(home.store, "SELECT * FROM witnessed") == before
             witness.lie = None
             assert await problem(house) == ""
     assert not is_stopped(home)
@@ -171,11 +173,11 @@ async def test_the_nodes_own_signature_at_the_witness_shows_that_its_disk_was_se
 ):
     home = home_with(place, witness, more=f'monitor = "{witness.url}/public"')
     await set_back(home, witness, without_checkpoints=without_checkpoints)
-    signed = sql(home.store, "SELECT size FROM checkpoints")
+    signed = execute_sql(home.store, "SELECT size FROM checkpoints")
     async with running(home) as house:
         await problem(house)
     assert is_stopped(home)
-    assert sql(home.store, "SELECT size FROM checkpoints") == signed
+    assert execute_sql(home.store, "SELECT size FROM checkpoints") == signed
     assert all(path.startswith(f"{PREFIX}/public/") for path, body in witness.asked if not body)
 
 
@@ -197,7 +199,7 @@ async def test_a_new_key_does_not_hide_the_records_that_a_witness_has_seen(place
     home = home_with(place, witness)
     await set_back(home, witness)
     (earlier,) = witness.notes
-    await trio.to_thread.run_sync(lambda: comity("key", "renew", "--home", home.path))
+    await trio.to_thread.run_sync(lambda: run_comity("key", "renew", "--home", home.path))
     async with running(home) as house:
         assert await register(house, witness) != earlier
     assert not is_stopped(home)
@@ -219,22 +221,24 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
     home = home_with(place, witness)
     async with running(home) as house:
         await register(house, witness)
-        witness.lie = lambda _: DRIPS
+        witness.lie = lambda _: ENDLESS_RESPONSE
         with monkeypatch.context() as patch:
             patch.setattr("comity.node.core.outside_witness.TIMEOUT_S", 1.0)
             assert await problem(house) == "the request timed out"
         assert [await told(), await told()] == ["begun", "ended"]
         await grow(house)
         with trio.fail_after(5):
-            await house.end()
+            await house.shut_down()
         assert [await told(), await told()] == ["begun", "ended"]
 
 
 async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certificate(place, monkeypatch):
     with (
-        http_witness(lambda server: secure(server, place, "witness.example")) as witness,
-        proxy({"witness.example:443": int(witness.url.removesuffix(PREFIX).rpartition(":")[2])}) as between,
-        through(between.url),
+        run_http_witness(lambda server: enable_tls(server, place, "witness.example")) as witness,
+        run_proxy(
+            {"witness.example:443": int(witness.url.removesuffix(PREFIX).rpartition(":")[2])}
+        ) as between,
+        use_proxy_environment(between.url),
     ):
         async with running(home_with(place, witness, f"https://witness.example{PREFIX}")) as house:
             assert "certificate verify failed" in await problem(house)
@@ -245,8 +249,8 @@ async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certifica
 
 def test_a_restored_node_has_its_witnesses(place):
     home = home_with(place, HttpWitness(url="http://127.0.0.1:1"))
-    comity("node", "backup", place / "backup.tar", "--home", home.path)
-    comity(
+    run_comity("node", "backup", place / "backup.tar", "--home", home.path)
+    run_comity(
         "node",
         "restore",
         place / "backup.tar",

@@ -17,9 +17,20 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
+from memory_coalition import (
+    BOARD,
+    ENGINES,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    MemoryOrganization,
+    derive_test_key,
+)
 from memory_store import MemoryStore
-from next_epochs import commits, successor
-from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key
+from next_epochs import build_next_epoch, sign_ballot_commits
 
 ADDRESS = "/ip4/192.0.2.1/tcp/4001"
 HONEST = {f"spiffe://{name}/node/n1" for name in (INSTITUTE, BOARD)}
@@ -29,7 +40,7 @@ def transport_key(member: str) -> bytes:
     return sha256(f"transport {member}".encode())
 
 
-def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
+def north_knows(world: MemoryCoalition, *records: SignedRecord) -> CoalitionCore:
     identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
     core = CoalitionCore(
         identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
@@ -38,11 +49,13 @@ def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
     return core
 
 
-def certified(member: Organization, node: str, at: int, transport: bytes, **changes: Any) -> SignedRecord:
+def certified(
+    member: MemoryOrganization, node: str, at: int, transport: bytes, **changes: Any
+) -> SignedRecord:
     body = NodeCertificate(
         salt=NO_SALT,
         node=f"spiffe://{member.name}/node/{node}",
-        key=key(f"{member.name}/{node}/{at}").public_key,
+        key=derive_test_key(f"{member.name}/{node}/{at}").public_key,
         transport_key=transport,
         not_before=changes.get("not_before", START - YEAR),
         not_after=changes.get("not_after", START + YEAR),
@@ -53,7 +66,7 @@ def certified(member: Organization, node: str, at: int, transport: bytes, **chan
 @pytest.mark.slow
 def test_member_with_more_nodes_than_anybody_connects_with() -> None:
     """Its newest few are peers, and everybody else stays one."""
-    world = World()
+    world = MemoryCoalition()
     south = world[SOUTH]
     many = [
         certified(south, f"x{n}", START - 1_000 + n, sha256(f"x{n}".encode())) for n in range(PEERS_MAX + 40)
@@ -67,7 +80,7 @@ def test_member_with_more_nodes_than_anybody_connects_with() -> None:
 
 
 def test_certificates_of_one_node_are_one_node_and_the_newest_counts() -> None:
-    world = World()
+    world = MemoryCoalition()
     south = world[SOUTH]
     renewed = [
         certified(south, "n1", START - 1_000 + n, sha256(f"n1 {n}".encode()))
@@ -88,7 +101,7 @@ def test_certificates_of_one_node_are_one_node_and_the_newest_counts() -> None:
 
 def test_member_that_certifies_anothers_transport_key() -> None:
     """Neither the one whose key it is nor we lose a connection by it."""
-    world = World()
+    world = MemoryCoalition()
     south = world[SOUTH]
     for at in (START, START - 2 * YEAR):
         copies = [
@@ -103,7 +116,7 @@ def test_member_that_certifies_anothers_transport_key() -> None:
 
 
 def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
-    world = World()
+    world = MemoryCoalition()
     certificate = world[BOARD].certificate
     by_another = world[SOUTH].suspend(certificate.id, START + 50)
     for until, is_peer in ((START + 1, False), (START, True)):
@@ -113,7 +126,7 @@ def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
 
 def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
     """Only if its member has no other node, and nobody took the certificate back."""
-    world = World()
+    world = MemoryCoalition()
     south, node = world[SOUTH], f"spiffe://{SOUTH}/node/n1"
     core = north_knows(world)
     later = START + 2 * YEAR
@@ -129,10 +142,10 @@ def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
 
 
 def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has_ended() -> None:
-    world, others = World(ballots=True), (NORTH, SOUTH, INSTITUTE)
+    world, others = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
     core, node = north_knows(world), f"spiffe://{BOARD}/node/n1"
-    epoch = successor(world, START, signers=others, certificate="ballot", without=(BOARD,))
-    core.accept_epoch(epoch, commits(world, epoch, others))
+    epoch = build_next_epoch(world, START, signers=others, certificate="ballot", without=(BOARD,))
+    core.accept_epoch(epoch, sign_ballot_commits(world, epoch, others))
     # It is not relayed, although its certificate lasts.
     assert {peer.name for peer in build_peer_list(core, {}) if not peer.in_force} == {node}
     core.clock = ManualClock(START + 2 * YEAR)
@@ -145,5 +158,5 @@ def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has
 @pytest.mark.parametrize("more", [ADDRESS, "/ip6/2001:db8::1%eth0/tcp/1", "/ip4/192.0.2.1/tcp/0", "words"])
 def test_unusable_and_surplus_addresses_are_left_out(more: str) -> None:
     known = dict.fromkeys(HONEST, (more, *[ADDRESS] * 8))
-    peers = build_peer_list(north_knows(World()), known)
+    peers = build_peer_list(north_knows(MemoryCoalition()), known)
     assert {peer.addresses for peer in peers if peer.name in HONEST} == {(ADDRESS,) * 8}

@@ -11,34 +11,36 @@ from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import materializations, starts
 from comity.protocol.limits import START_MARGIN_S, VOTE_REQUEST_BACKOFF_S_MIN
 from comity.protocol.serialization.identifiers import sha256
+from core_steps import build_step_defaults, build_step_request
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, MemoryCoalition
 from memory_store import MemoryStore
-from nodes import RunningNode, running, until
-from stepping import defaults, step
-from world import BOARD, INSTITUTE, NORTH, SOUTH, World
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
 
 pytestmark = pytest.mark.usefixtures("gossip")
 
 
 @pytest.fixture
 def world():
-    return World()
+    return MemoryCoalition()
 
 
 @pytest.fixture
 async def nodes(world):
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+    async with run_virtual_nodes(world) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         yield nodes
 
 
-async def submit(node: RunningNode, world: World, wanted: StepRequest) -> bytes:
+async def submit(node: VirtualTimeNode, world: MemoryCoalition, wanted: StepRequest) -> bytes:
     answer = await node.service.call(
-        lambda: decisions.submit_step(node.core, wanted, defaults(world, node.name))
+        lambda: decisions.submit_step(node.core, wanted, build_step_defaults(world, node.name))
     )
     return bytes.fromhex(answer.intent)
 
 
-def standing(node: RunningNode, intent: bytes) -> str:
+def standing(node: VirtualTimeNode, intent: bytes) -> str:
     tracked = node.core.requester.get_tracked_intent(intent)
     return tracked.status if tracked is not None else ""
 
@@ -48,14 +50,14 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, wor
     for name in (SOUTH, BOARD):
         await nodes[name].stop()
     north = nodes[NORTH]
-    intent = await submit(north, world, step("plain/a"))
-    await until(lambda: standing(north, intent) == "held")
+    intent = await submit(north, world, build_step_request("plain/a"))
+    await advance_time_until(lambda: standing(north, intent) == "held")
     for name in (SOUTH, BOARD):
-        again = nodes[name].reborn()
+        again = nodes[name].create_restarted_node()
         again.transport.set_peers([node.peer for node in nodes.values() if node.name != name])
         await nursery.start(again.run)
     began = trio.current_time()
-    await until(lambda: standing(north, intent) == "permitted")
+    await advance_time_until(lambda: standing(north, intent) == "permitted")
     assert trio.current_time() - began < START_MARGIN_S + VOTE_REQUEST_BACKOFF_S_MIN
 
 
@@ -66,15 +68,17 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
     """A liar cannot use up the asks of an intent: after a few early ones they come with growing pauses."""
     # Idle pulls would take most of the processor's time.
     monkeypatch.setattr("comity.node.core.service.PULL_EVERY_S", 30.0)
-    world = World()
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         for name in (SOUTH, BOARD):
             node = nodes[name]
             node.core.voter._started = 2**40
             node.core.voter.adjust_for_clock_rollback = lambda _: None
         north = nodes[NORTH]
-        intent = await submit(north, world, step("plain/a"))
+        intent = await submit(north, world, build_step_request("plain/a"))
         await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(300):
             await trio.sleep_forever()
@@ -89,8 +93,8 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
 async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock, world, nodes, kept):
     """Also one that came attached to an ask, and was therefore held before its writer was asked for its head."""
     north, south = nodes[NORTH], nodes[SOUTH]
-    intent = await submit(north, world, step("plain/a"))
-    await until(lambda: standing(north, intent) == "permitted")
+    intent = await submit(north, world, build_step_request("plain/a"))
+    await advance_time_until(lambda: standing(north, intent) == "permitted")
     started = await north.service.call(
         lambda: starts.record_start(north.core, StartRequest(intent.hex(), "plain/a"))
     )
@@ -98,8 +102,8 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     await north.service.call(lambda: materializations.record_materialization(north.core, made))
     if kept:
         # North's next step rests on it, so South sees it with the ask.
-        after = await submit(north, world, step("plain/b", "plain/a"))
-        await until(lambda: standing(north, after) == "permitted")
+        after = await submit(north, world, build_step_request("plain/b", "plain/a"))
+        await advance_time_until(lambda: standing(north, after) == "permitted")
     assert isinstance(south.store, MemoryStore)
     await south.service.fetch_head(f"{NORTH}/plain/a", "")
     (head,) = south.store.list_heads(f"{NORTH}/plain/a")
@@ -112,18 +116,18 @@ async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock,
     revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
     board = nodes[BOARD]
     await board.service.call(lambda: board.core.publish([revocation]))
-    await until(
+    await advance_time_until(
         lambda: all(revocation.id in nodes[name].core.record_set.state for name in (BOARD, INSTITUTE))
     )
     # Without this one there is no quorum but with who comes back.
     await nodes[INSTITUTE].stop()
-    again = nodes[SOUTH].reborn()
+    again = nodes[SOUTH].create_restarted_node()
     assert revocation.id not in again.core.record_set.state
     again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
     await nursery.start(again.run)
     north = nodes[NORTH]
-    intent = await submit(north, world, step("plain/a"))
-    await until(lambda: standing(north, intent) == "refused")
+    intent = await submit(north, world, build_step_request("plain/a"))
+    await advance_time_until(lambda: standing(north, intent) == "refused")
     votes = [r for r in again.store.find_by_kind("vote") if r.header.member == SOUTH]
     first = again.core.record_set.get(min(votes, key=lambda r: r.header.at).id)
     assert first is not None
@@ -134,16 +138,16 @@ async def test_who_reaches_the_requester_alone_votes_on_nothing(autojump_clock, 
     """A requester that shows somebody who comes back nothing but its own records gets no vote from it."""
     await nodes[SOUTH].stop()
     await nodes[BOARD].stop()
-    again = nodes[SOUTH].reborn()
+    again = nodes[SOUTH].create_restarted_node()
     north = nodes[NORTH]
     again.transport.set_peers([north.peer])
     await nursery.start(again.run)
-    intent = await submit(north, world, step("plain/a"))
+    intent = await submit(north, world, build_step_request("plain/a"))
     with trio.move_on_after(120):
         await trio.sleep_forever()
     assert standing(north, intent) == "held"
     assert not again.core.voter.is_ready_to_vote(again.core.clock.now())
     assert north.core.requester.get_tracked_intent(intent).declined[SOUTH] == "starting"
     again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
-    await until(lambda: standing(north, intent) == "permitted", within_s=1_200)
+    await advance_time_until(lambda: standing(north, intent) == "permitted", within_s=1_200)
     assert again.core.voter.is_ready_to_vote(again.core.clock.now())

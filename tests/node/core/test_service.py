@@ -24,22 +24,24 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.serialization.identifiers import sha256
-from nodes import running, until
-from stepping import make, step, submit
-from world import BOARD, COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH, World
+from core_steps import build_step_request, record_first_output, submit_and_wait
+from memory_coalition import BOARD, COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import advance_time_until, run_virtual_nodes
 
 pytestmark = pytest.mark.usefixtures("gossip")
 
 
 @pytest.fixture
 def world():
-    return World()
+    return MemoryCoalition()
 
 
 @pytest.fixture
 async def nodes(world):
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+    async with run_virtual_nodes(world) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         yield nodes
 
 
@@ -50,17 +52,17 @@ def north(nodes):
 
 @pytest.mark.slow
 async def test_a_step_is_decided_by_all(autojump_clock, world, nodes):
-    answer = await submit(nodes[NORTH], world, step("plain/a"))
+    answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes.keys() == set(nodes)
-    refused = await submit(nodes[NORTH], world, step("forbidden/a"))
+    refused = await submit_and_wait(nodes[NORTH], world, build_step_request("forbidden/a"))
     assert refused.outcome == "refuse"
     assert [cause.code for cause in refused.causes] == ["forbidden_class"]
 
 
 @pytest.mark.slow
 async def test_ungoverned_steps_leave_no_trace(autojump_clock, world, nodes):
-    answer = await submit(nodes[NORTH], world, step("scratch"))
+    answer = await submit_and_wait(nodes[NORTH], world, build_step_request("scratch"))
     assert answer == StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
     assert nodes[NORTH].core.requester.list_tracked_intents() == ()
 
@@ -68,31 +70,33 @@ async def test_ungoverned_steps_leave_no_trace(autojump_clock, world, nodes):
 async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clock, world, nodes):
     """A dynamic partition is any text that somebody has typed."""
     for partition in ("a\nb", "x" * 256):
-        form = replace(step("plain/a"), outputs=[OutputSpec("plain/a", partition=partition)])
+        form = replace(build_step_request("plain/a"), outputs=[OutputSpec("plain/a", partition=partition)])
         with pytest.raises(
             RequestRefusedError, match=r"^Invalid partition '.*' for .*/plain/a\. .* at most 255 characters"
         ):
-            await submit(nodes[NORTH], world, form)
+            await submit_and_wait(nodes[NORTH], world, form)
 
 
 async def test_restriction_reaches_the_bridge_in_its_words(autojump_clock, world, north):
-    patients = await submit(north, world, step("patients"))
-    await make(north, patients, b"patients")
-    form = step("released", "patients", purpose="survival_study")
-    answer = await submit(north, world, form)
+    patients = await submit_and_wait(north, world, build_step_request("patients"))
+    await record_first_output(north, patients, b"patients")
+    form = build_step_request("released", "patients", purpose="survival_study")
+    answer = await submit_and_wait(north, world, form)
     assert answer.outcome == "restrict"
     (output,) = answer.outputs
     assert set(output.columns) == set(NEEDED)
     assert not output.all_columns
     assert [o.code for o in output.obligations] == ["min_group_rows"]
     with pytest.raises(RequestRefusedError, match="The permit does not allow the column"):
-        await make(north, answer, b"released", COLUMNS)
+        await record_first_output(north, answer, b"released", COLUMNS)
 
 
 async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
-    sidecar = await make(north, await submit(north, world, step("plain/a")), b"the bytes")
-    answer = await submit(institute, world, step("plain/b", f"{NORTH}/plain/a"))
+    sidecar = await record_first_output(
+        north, await submit_and_wait(north, world, build_step_request("plain/a")), b"the bytes"
+    )
+    answer = await submit_and_wait(institute, world, build_step_request("plain/b", f"{NORTH}/plain/a"))
     assert answer.outcome == "execute"
     asset = f"{NORTH}/plain/a"
 
@@ -121,32 +125,38 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
 async def test_a_sidecar_alone_brings_the_lineage(autojump_clock, world, nodes):
     """The writer's node is gone; what lies beside the bytes suffices to ask and to read."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
-    sidecar = await make(north, await submit(north, world, step("plain/a")), b"the bytes")
+    sidecar = await record_first_output(
+        north, await submit_and_wait(north, world, build_step_request("plain/a")), b"the bytes"
+    )
     await north.stop()
-    await until(lambda: NORTH not in institute.service.get_connected_members())
+    await advance_time_until(lambda: NORTH not in institute.service.get_connected_members())
     assert drafts.find_missing_inputs(institute.core, [(f"{NORTH}/plain/a", "")])
     pointed = await institute.service.call(lambda: sidecars.import_sidecar(institute.core, sidecar))
     assert pointed is not None
-    answer = await submit(institute, world, step("plain/b", f"{NORTH}/plain/a"))
+    answer = await submit_and_wait(institute, world, build_step_request("plain/b", f"{NORTH}/plain/a"))
     assert answer.outcome == "defer"
     assert [(n.code, n.parameters["member"]) for n in answer.needs] == [("consent", NORTH)]
 
 
 async def test_late_node_converges_from_any_honest_peer(autojump_clock) -> None:
-    world = World()
-    async with running(world, knows=[SOUTH]) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
-        await until(lambda: all(node.core.record_set.get_governance() is not None for node in nodes.values()))
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world, knows=[SOUTH]) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
+        await advance_time_until(
+            lambda: all(node.core.record_set.get_governance() is not None for node in nodes.values())
+        )
         sets = {name: {r.id for r in node.core.record_set.state} for name, node in nodes.items()}
         assert len({frozenset(ids) for ids in sets.values()}) == 1
-        answer = await submit(nodes[INSTITUTE], world, step("plain/a"))
+        answer = await submit_and_wait(nodes[INSTITUTE], world, build_step_request("plain/a"))
         assert answer.outcome == "execute"
 
 
 async def test_one_member_down_changes_nothing(autojump_clock, world, nodes):
     await nodes[BOARD].stop()
-    await until(lambda: BOARD not in nodes[NORTH].service.get_connected_members())
-    answer = await submit(nodes[NORTH], world, step("plain/a"))
+    await advance_time_until(lambda: BOARD not in nodes[NORTH].service.get_connected_members())
+    answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes[BOARD] == "silent"
 
@@ -162,12 +172,14 @@ async def test_a_member_that_never_answers_delays_no_other(autojump_clock, world
     began = trio.current_time()
     offered = world[writer.name].credentials["automation/main"][1].id
     await writer.service.call(lambda: writer.core.publish([world[writer.name].revoke(offered)]))
-    await until(lambda: all(node.core.record_set.list_adverse_records([offered]) for node in (reader, other)))
+    await advance_time_until(
+        lambda: all(node.core.record_set.list_adverse_records([offered]) for node in (reader, other))
+    )
     assert trio.current_time() - began < 1
     # The writer does not offer this one, so the others have to pull it.
     pulled = world[other.name].credentials["automation/main"][1].id
     writer.core.admit_records([world[other.name].revoke(pulled)])
-    await until(lambda: reader.core.record_set.list_adverse_records([pulled]))
+    await advance_time_until(lambda: reader.core.record_set.list_adverse_records([pulled]))
     assert trio.current_time() - began < 2 * PULL_EVERY_S
     # This one travels only on request.
     intent = world[writer.name].intent("plain/a")
@@ -190,7 +202,7 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, node
         assets=(f"{INSTITUTE}/**",),
     )
     south.core.publish([world[SOUTH].credentials["operator/dpo"][1]])
-    answer = await submit(institute, world, step("pooled"))
+    answer = await submit_and_wait(institute, world, build_step_request("pooled"))
     assert answer.outcome == "defer"
     assert [need.code for need in answer.needs] == ["approval"]
     intent_id = bytes.fromhex(answer.intent)
@@ -198,45 +210,53 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, node
     assert seen is not None, "a voter holds the intent that it judged"
     approval = world[SOUTH].approve("operator/dpo", seen.record)
     await south.service.call(lambda: south.core.publish([approval], [INSTITUTE]))
-    await until(lambda: decisions.resolve_step_decision(institute.core, intent_id).outcome == "execute")
+    await advance_time_until(
+        lambda: decisions.resolve_step_decision(institute.core, intent_id).outcome == "execute"
+    )
     assert decisions.resolve_step_decision(institute.core, intent_id).intent == answer.intent
 
 
 @pytest.mark.slow
 async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes, north):
-    answer = await submit(north, world, step("plain/a"))
+    answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     credential = world[NORTH].credentials["automation/main"][1]
     await north.service.call(lambda: north.core.publish([world[NORTH].revoke(credential.id)]))
     with pytest.raises(RequestRefusedError) as caught:
-        await make(north, answer, b"x")
+        await record_first_output(north, answer, b"x")
     assert caught.value.code == "adverse_held"
-    await until(lambda: all(n.core.record_set.list_adverse_records([credential.id]) for n in nodes.values()))
-    refused = await submit(north, world, step("plain/b"))
+    await advance_time_until(
+        lambda: all(n.core.record_set.list_adverse_records([credential.id]) for n in nodes.values())
+    )
+    refused = await submit_and_wait(north, world, build_step_request("plain/b"))
     assert refused.outcome == "refuse"
 
 
 async def test_a_permit_is_used_once_and_in_time(autojump_clock, world, north):
-    answer = await submit(north, world, step("plain/a"))
-    await make(north, answer, b"x")
+    answer = await submit_and_wait(north, world, build_step_request("plain/a"))
+    await record_first_output(north, answer, b"x")
     with pytest.raises(RequestRefusedError) as caught:
-        await make(north, answer, b"y")
+        await record_first_output(north, answer, b"y")
     assert caught.value.code == "permit_used"
-    late = await submit(north, world, step("plain/b"))
+    late = await submit_and_wait(north, world, build_step_request("plain/b"))
     autojump_clock.jump(late.expires - north.core.clock.now())
     with pytest.raises(RequestRefusedError) as caught:
-        await make(north, late, b"z")
+        await record_first_output(north, late, b"z")
     assert caught.value.code == "permit_expired"
-    again = await submit(north, world, step("plain/b"))
+    again = await submit_and_wait(north, world, build_step_request("plain/b"))
     assert again.intent == late.intent
-    await until(
+    await advance_time_until(
         lambda: decisions.resolve_step_decision(north.core, bytes.fromhex(late.intent)).expires > late.expires
     )
-    await make(north, decisions.resolve_step_decision(north.core, bytes.fromhex(late.intent)), b"z")
+    await record_first_output(
+        north, decisions.resolve_step_decision(north.core, bytes.fromhex(late.intent)), b"z"
+    )
 
 
 async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autojump_clock, world, north):
-    one, two, begun = [await submit(north, world, step(f"plain/{name}")) for name in ("a", "b", "c")]
-    other = await submit(north, world, step("plain/d", run="run-2"))
+    one, two, begun = [
+        await submit_and_wait(north, world, build_step_request(f"plain/{name}")) for name in ("a", "b", "c")
+    ]
+    other = await submit_and_wait(north, world, build_step_request("plain/d", run="run-2"))
     await north.service.call(
         lambda: starts.record_start(
             north.core, StartRequest(begun.intent, begun.outputs[0].asset, run="run-1")
@@ -247,8 +267,8 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autoj
     def expires(answer: StepResponse) -> int:
         return decisions.resolve_step_decision(north.core, bytes.fromhex(answer.intent)).expires
 
-    await submit(north, world, step("plain/a"))
-    await until(lambda: min(expires(one), expires(two)) > one.expires)
+    await submit_and_wait(north, world, build_step_request("plain/a"))
+    await advance_time_until(lambda: min(expires(one), expires(two)) > one.expires)
     # What was begun, and what another run has, is asked for when it is wanted.
     assert (expires(begun), expires(other)) == (begun.expires, other.expires)
 
@@ -256,8 +276,8 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autoj
 @pytest.mark.slow
 async def test_next_generation_names_the_one_before(autojump_clock, world, north):
     for generation in (1, 2, 3):
-        answer = await submit(north, world, step("plain/a", run=f"run-{generation}"))
-        await make(north, answer, str(generation).encode())
+        answer = await submit_and_wait(north, world, build_step_request("plain/a", run=f"run-{generation}"))
+        await record_first_output(north, answer, str(generation).encode())
         (head,) = north.store.heads(f"{NORTH}/plain/a")
         assert head.generation == generation
 
@@ -265,10 +285,12 @@ async def test_next_generation_names_the_one_before(autojump_clock, world, north
 @pytest.mark.slow
 async def test_a_re_execution_resumes_the_waiting_intent(autojump_clock, world, nodes):
     institute = nodes[INSTITUTE]
-    first = await submit(institute, world, step("pooled", run="run-1"))
-    again = await submit(institute, world, step("pooled", run="run-2"))
+    first = await submit_and_wait(institute, world, build_step_request("pooled", run="run-1"))
+    again = await submit_and_wait(institute, world, build_step_request("pooled", run="run-2"))
     assert first.intent == again.intent
-    other = await submit(institute, world, step("pooled", run="run-3", code=sha256(b"other").hex()))
+    other = await submit_and_wait(
+        institute, world, build_step_request("pooled", run="run-3", code=sha256(b"other").hex())
+    )
     assert other.intent != first.intent
 
 
@@ -287,9 +309,9 @@ async def test_hostile_bytes_at_the_peers_door(autojump_clock, north):
 
 async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump_clock, world, nodes):
     institute = nodes[INSTITUTE]
-    waiting = await submit(institute, world, step("pooled"))
-    permitted = await submit(institute, world, step("plain/a", run="run-2"))
-    refused = await submit(institute, world, step("forbidden/a", run="run-3"))
+    waiting = await submit_and_wait(institute, world, build_step_request("pooled"))
+    permitted = await submit_and_wait(institute, world, build_step_request("plain/a", run="run-2"))
+    refused = await submit_and_wait(institute, world, build_step_request("forbidden/a", run="run-3"))
     await institute.stop()
     again = institute.reborn()
     assert again.core.resume_intents() == 1
@@ -300,13 +322,13 @@ async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump_clock
         "refuse",
     ]
     assert decisions.resolve_step_decision(again.core, ids[1]).permit == permitted.permit
-    await make(again, decisions.resolve_step_decision(again.core, ids[1]), b"x")
+    await record_first_output(again, decisions.resolve_step_decision(again.core, ids[1]), b"x")
 
 
 async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock, monkeypatch, world, nodes):
     """Actuations that no permit carries are heads of nothing, whatever time they claim; each has its own bound."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
-    await make(north, await submit(north, world, step("plain/a")), b"x")
+    await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
     (head,) = north.store.heads(f"{NORTH}/plain/a")
     await institute.service.fetch_head(f"{NORTH}/plain/a", "")
     actuation = north.core.record_set.get(head.actuation)
@@ -333,7 +355,7 @@ async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock
 @pytest.mark.slow
 async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock, world, nodes):
     north, south = nodes[NORTH], nodes[SOUTH]
-    await make(north, await submit(north, world, step("plain/a")), b"x")
+    await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
     made = north.store.heads(f"{NORTH}/plain/a")[0].actuation
     records = collect_verification_records(north.core.record_set, made)
     south.core.admit_records([record for record in records if record.id == made])
@@ -348,5 +370,5 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock,
 async def test_a_service_that_has_ended_sends_nothing(autojump_clock, world, nodes):
     """The service of another coalition may still call it."""
     await nodes[NORTH].stop()
-    answer = await submit(nodes[NORTH], world, step("plain/a"))
+    answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     assert nodes[INSTITUTE].core.record_set.get(bytes.fromhex(answer.intent)) is None

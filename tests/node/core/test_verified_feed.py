@@ -16,16 +16,16 @@ from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
+from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
 from memory_store import MemoryStore
-from nodes import still
-from world import NORTH, SOUTH, START, World
+from virtual_time_nodes import create_standalone_core
 
 
 class Starts:
     """Starts of one node over one store. Each returns how many signatures it verified, without those of the genesis."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.world = World()
+        self.world = MemoryCoalition()
         self.store = MemoryStore(bytes(16))
         self.verified = 0
         verify = verification.verify_signature
@@ -34,12 +34,12 @@ class Starts:
             self.verified += 1
             return verify(key, message, signature)
 
-        self.core = still(self.world, NORTH, self.store)
+        self.core = create_standalone_core(self.world, NORTH, self.store)
         monkeypatch.setattr(verification, "verify_signature", counted)
 
     def start(self) -> int:
         self.verified = 0
-        self.core = still(self.world, NORTH, self.store)
+        self.core = create_standalone_core(self.world, NORTH, self.store)
         verified = self.verified - len(self.world.genesis.signatures)
         self.core.run_maintenance()
         return verified

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import equip
+from api_calls import publish_automation_credential
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import parse_checkpoint, parse_note
 from comity.attestation.logs.witness import parse_add_checkpoint_request
@@ -21,14 +21,21 @@ from comity.node.core import service, witnessing
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.queries import Store
 from comity.protocol.exchange.frames import CosignFrame, decode_request
-from houses import EarlierClock, LocalTransport, RunningHouse, Street, found, street
-from nodes import until
-from older_stores import sql
-from world import FOUR
+from in_process_nodes import (
+    BackdatedStartClock,
+    InProcessNode,
+    LocalTransport,
+    NodeGroup,
+    create_coalition,
+    open_node_group,
+)
+from memory_coalition import FOUR_MEMBERS
+from older_stores import execute_sql
+from virtual_time_nodes import advance_time_until
 
 pytestmark = pytest.mark.slow
 
-A, B, C, _ = FOUR
+A, B, C, _ = FOUR_MEMBERS
 PROOFS = "SELECT count(*) FROM records WHERE kind = 'misbehaviour'"
 
 
@@ -37,7 +44,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(witnessing, "POLL_INTERVAL_S", 0.03)
 
 
-class FastClock(EarlierClock):
+class FastClock(BackdatedStartClock):
     """The machine's clock, and some seconds that a test lets pass."""
 
     ahead = 0
@@ -52,7 +59,7 @@ class FastClock(EarlierClock):
         return super().monotonic() + self.ahead
 
 
-def noting(here: Street, events: list[Any], *, is_heard: bool = True) -> Any:
+def noting(here: NodeGroup, events: list[Any], *, is_heard: bool = True) -> Any:
     """Makes a transport that notes its requests for cosignatures."""
 
     class Noting(LocalTransport):
@@ -68,43 +75,45 @@ def noting(here: Street, events: list[Any], *, is_heard: bool = True) -> Any:
     )
 
 
-async def checkpointed(house: RunningHouse) -> dict[str, str]:
-    await house.meets(2)
-    return (await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader"))["problems"]
+async def checkpointed(house: InProcessNode) -> dict[str, str]:
+    await house.wait_for_members(2)
+    return (await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader"))[
+        "problems"
+    ]
 
 
 @pytest.mark.parametrize("more", [0, 1])
 async def test_two_copies_of_a_home_end_in_a_proof_that_all_members_hold(place: Path, more: int) -> None:
     """With logs of one size the witnesses find it. Otherwise the longer copy has to meet the other's witness."""
-    homes, clock = found(place, (A, B, C)), FastClock()
+    homes, clock = create_coalition(place, (A, B, C)), FastClock()
     copy = NodeDirectory(Path(shutil.copytree(homes[A].path, place / "copy")))
     for home, witness in ((homes[A], B), (copy, C)):
-        async with street() as here:
+        async with open_node_group() as here:
             house = await here.start(home, clock=clock)
             await here.start(homes[witness], clock=clock)
             for _ in range(1 + more * (home is copy)):
-                await equip(house)
+                await publish_automation_credential(house)
                 clock.ahead += 1
             assert len(await checkpointed(house)) == 1
-    async with street() as here:
+    async with open_node_group() as here:
         for home in (copy if more else homes[A], homes[B], homes[C]):
             await here.start(home, clock=clock)
         stores = (copy.store if more else homes[A].store, homes[B].store, homes[C].store)
-        await until(lambda: all(sql(store, PROOFS) != [(0,)] for store in stores), 20)
+        await advance_time_until(lambda: all(execute_sql(store, PROOFS) != [(0,)] for store in stores), 20)
 
 
 async def test_a_checkpoint_is_synced_before_it_leaves_and_before_it_is_cosigned(place: Path) -> None:
-    homes, events = found(place, (A, B)), list[Any]()
+    homes, events = create_coalition(place, (A, B)), list[Any]()
 
     def traced(path: Path) -> Store:
         store = Store(path)
         store._writer.set_trace_callback(events.append)
         return store
 
-    async with street() as here:
+    async with open_node_group() as here:
         house = await here.start(homes[A], make_store=traced, make_transport=noting(here, events))
         other = await here.start(homes[B])
-        await equip(house)
+        await publish_automation_credential(house)
         assert [await checkpointed(each) for each in (house, other)] == [{}, {}]
     level, written, synced, sent = "FULL", list[tuple[str, int]](), set[tuple[str, int]](), set[int]()
     for event in events:
@@ -129,22 +138,22 @@ async def test_a_checkpoint_is_synced_before_it_leaves_and_before_it_is_cosigned
 
 async def test_idle_nodes_write_nothing(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "PULL_EVERY_S", 0.03)
-    homes, clock, frames = found(place, (A, B)), FastClock(), list[CosignFrame]()
+    homes, clock, frames = create_coalition(place, (A, B)), FastClock(), list[CosignFrame]()
 
     async def let_pass(minutes: int) -> None:
         for _ in range(minutes):
             frames.clear()
             clock.ahead += 61
-            await until(lambda: len(frames) >= 2, 20)
+            await advance_time_until(lambda: len(frames) >= 2, 20)
 
     def stored() -> list[Any]:
         files = [Path(f"{home.store}-wal").read_bytes() for home in homes.values()]
         return [*files, reader.execute("PRAGMA data_version").fetchone()]
 
-    async with street() as here:
+    async with open_node_group() as here:
         start = {"clock": clock, "make_transport": noting(here, frames)}
         houses = [await here.start(home, **start) for home in homes.values()]
-        await equip(houses[0])
+        await publish_automation_credential(houses[0])
         assert [await checkpointed(each) for each in houses] == [{}, {}]
         await let_pass(3)
         with closing(sqlite3.connect(homes[A].store)) as reader:
@@ -158,11 +167,11 @@ async def test_a_silent_witness_delays_a_report_and_a_stop_only_briefly(
 ) -> None:
     monkeypatch.setattr(witnessing, "RESPONSE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(witnessing, "SHUTDOWN_TIMEOUT_S", 0.1)
-    homes = found(place, (A, B))
-    async with street() as here:
+    homes = create_coalition(place, (A, B))
+    async with open_node_group() as here:
         house = await here.start(homes[A], make_transport=noting(here, [], is_heard=False))
         await here.start(homes[B])
         with trio.fail_after(8):
             assert await checkpointed(house) == {f"{B}/node/n1": "the witness is not responding"}
-            await house.end()
-    assert sql(homes[A].store, "SELECT witnesses FROM checkpoints") == [(0,)]
+            await house.shut_down()
+    assert execute_sql(homes[A].store, "SELECT witnesses FROM checkpoints") == [(0,)]

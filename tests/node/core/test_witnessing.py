@@ -6,61 +6,69 @@ import shutil
 
 import pytest
 
-from api_calls import equip, make, step, submit
-from audited import CONTEXT
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
+from audit_scenario import CONTEXT
 from comity.attestation.logs.notes import parse_checkpoint, parse_note, parse_verifier
 from comity.attestation.logs.tree import IncrementalMerkleTree
 from comity.node.client.audit_client import AuditClient
-from houses import DEADLINE_S, found, inhabited
-from older_stores import sql
-from world import NORTH, SOUTH
+from in_process_nodes import DEADLINE_S, create_coalition, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
+from older_stores import execute_sql
 
 
 async def checkpointed(house):
-    return (await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader"))["problems"]
+    return (await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader"))[
+        "problems"
+    ]
 
 
 @pytest.mark.slow
 async def test_members_cosign_a_checkpoint_over_all_records(place):
-    homes = found(place, (NORTH, SOUTH))
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await make(
+    homes = create_coalition(place, (NORTH, SOUTH))
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await materialize_output(
             houses[NORTH],
-            await submit(houses[NORTH], step("patients", purpose="survival_study", context=CONTEXT)),
+            await submit_step(
+                houses[NORTH], build_step_request("patients", purpose="survival_study", context=CONTEXT)
+            ),
             b"a\n",
         )
         assert await checkpointed(houses[NORTH]) == {}
     store = homes[NORTH].store
-    ((witness, key, note),) = sql(store, "SELECT witness, key, note FROM witnessed")
-    tree = IncrementalMerkleTree(leaf for (leaf,) in sql(store, "SELECT id FROM leaves ORDER BY position"))
+    ((witness, key, note),) = execute_sql(store, "SELECT witness, key, note FROM witnessed")
+    tree = IncrementalMerkleTree(
+        leaf for (leaf,) in execute_sql(store, "SELECT id FROM leaves ORDER BY position")
+    )
     signed = parse_checkpoint(parse_note(note))
     assert witness == f"{SOUTH}/node/n1"
     assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
     assert (signed.size, signed.root) == (tree.size, tree.compute_root())
     unlogged = "SELECT kind FROM records WHERE own_index IS NOT NULL AND id NOT IN (SELECT id FROM leaves)"
-    assert sql(store, unlogged) == []
+    assert execute_sql(store, unlogged) == []
 
 
 async def test_a_witness_shows_a_node_that_its_disk_was_set_back(place, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
     monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     store, copy = homes[NORTH].store, place / "copy"
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         await checkpointed(houses[NORTH])
     shutil.copy(store, copy)
-    async with inhabited(homes) as houses:
-        await make(
+    async with run_connected_nodes(homes) as houses:
+        await materialize_output(
             houses[NORTH],
-            await submit(houses[NORTH], step("patients", purpose="survival_study", context=CONTEXT)),
+            await submit_step(
+                houses[NORTH], build_step_request("patients", purpose="survival_study", context=CONTEXT)
+            ),
             b"a\n",
         )
-        await houses[NORTH].end()
+        await houses[NORTH].shut_down()
     shutil.copy(copy, store)
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         await checkpointed(houses[NORTH])
-    ((ahead,),) = sql(store, "SELECT ahead FROM logs")
-    ((signed,),) = sql(store, "SELECT max(size) FROM checkpoints")
+    ((ahead,),) = execute_sql(store, "SELECT ahead FROM logs")
+    ((signed,),) = execute_sql(store, "SELECT max(size) FROM checkpoints")
     assert parse_checkpoint(parse_note(ahead)).size > signed

@@ -22,10 +22,10 @@ from comity.node.cli.running.dev import warn_about_real_stores
 from comity.node.cli.terminal.output import Console
 from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
-from command_line import comity
-from houses import environment
-from ports import free_ports
-from waiting import Wait
+from command_line import run_comity
+from in_process_nodes import build_clean_environment
+from ports import find_free_ports
+from waiting import PollTimer
 
 READY_S = 300.0
 END_S = 60.0
@@ -85,7 +85,7 @@ class Dev:
         self.temporary = place / "t"
         self.temporary.mkdir(exist_ok=True)
         given = ["dev", "--json", *map(str, words)]
-        told = environment(TMPDIR=str(self.temporary))
+        told = build_clean_environment(TMPDIR=str(self.temporary))
         self.process: subprocess.Popen[str] | ComityProcess
         with self.errors.open("ab") as errors:
             if anew:
@@ -121,7 +121,7 @@ class Dev:
 
 def until_gone(pids: list[int]) -> None:
     """Wait until no such process is left; a zombie whose new parent has not looked yet is gone, too."""
-    wait = Wait(END_S)
+    wait = PollTimer(END_S)
     while pids := list(filter(alive, pids)):
         wait.pause(pids)
 
@@ -143,16 +143,17 @@ def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(
         assert ready["first"]["outcome"] == "execute"
         for member in ready["members"]:
             home = Path(member["home"])
-            said = comity("node", "status", "--home", home, "--json").json
+            said = run_comity("node", "status", "--home", home, "--json").json
             assert (said["votes"], said["reachable"], said["coalition"]) == (True, 3, ready["coalition"])
             assert home.stat().st_mode & 0o777 == 0o700
             assert Path(member["socket"]).is_socket()
         home = ready["members"][0]["home"]
-        (decision,) = comity("decision", "list", "--home", home, "--json").json
+        (decision,) = run_comity("decision", "list", "--home", home, "--json").json
         assert (
-            len(comity("decision", "show", decision["decision"], "--home", home, "--json").json["votes"]) == 3
+            len(run_comity("decision", "show", decision["decision"], "--home", home, "--json").json["votes"])
+            == 3
         )
-        (made,) = comity("lineage", "show", "hello", "--home", home, "--json").json["actuations"]
+        (made,) = run_comity("lineage", "show", "hello", "--home", home, "--json").json["actuations"]
         assert made["asset"] == "first.dev.test/hello"
         # Nobody can clear away behind a process that is killed; nothing of it runs on all the same.
         pids = [each["pid"] for each in ready["members"]]
@@ -164,7 +165,7 @@ def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(
         again = second.line()
         assert again["coalition"] == ready["coalition"]
         # A second one on the same folder is told so, and takes nothing from the first.
-        wrong = comity("dev", "--keep", folder, "--json", status=2).json["error"]["message"]
+        wrong = run_comity("dev", "--keep", folder, "--json", status=2).json["error"]["message"]
         assert "running" in wrong
         assert second.end(signal.SIGINT) == 0
         end = second.line()
@@ -222,7 +223,7 @@ def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Pa
         os.write(person, b"n\n")
         words = ["dev", "--dagster", str(place), "--materialize", "*"]
         process = ComityProcess(
-            words, environment(TMPDIR=str(place)), stdin=terminal, stdout=PIPE, stderr=PIPE
+            words, build_clean_environment(TMPDIR=str(place)), stdin=terminal, stdout=PIPE, stderr=PIPE
         )
         output, errors = process.communicate(timeout=READY_S)
     finally:
@@ -245,7 +246,7 @@ def test_an_interrupted_run_is_no_success(place: Path) -> None:
     )
     with closing(Dev(place, "--dagster", project, "--materialize", "*", "--unbound", "allow")) as run:
         assert run.line()["ready"] is True
-        wait = Wait(READY_S)
+        wait = PollTimer(READY_S)
         while not begun.exists():
             wait.pause(run.errors.read_text())
         assert run.end(signal.SIGINT) == 130
@@ -295,7 +296,7 @@ def test_a_project_that_does_not_load_is_shown_where_it_fails(place: Path) -> No
 @pytest.mark.xdist_group("dev")
 def test_the_webserver_serves_the_governed_project_and_ends_with_the_command(place: Path) -> None:
     (place / "project.py").write_text(PROJECT)
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with closing(Dev(place, "--dagster", place / "project.py", "--port", port)) as run:
         ready = run.line()
         assert {each["asset"] for each in ready["project"]["assets"] if each["unbound"]} == {"written"}
@@ -315,7 +316,7 @@ def test_the_webserver_serves_the_governed_project_and_ends_with_the_command(pla
 
 
 def wrong(*words: object) -> str:
-    message = comity("dev", *words, "--json", status=2).json["error"]["message"]
+    message = run_comity("dev", *words, "--json", status=2).json["error"]["message"]
     assert isinstance(message, str)
     return message
 
@@ -365,7 +366,7 @@ def test_what_is_not_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name in missing else find(name))
 
     without("dagster_webserver")
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     assert "dagster-webserver" in wrong("--dagster", "a_module", "--port", port)
     without("dagster")
     assert "comity[dagster]" in wrong("--dagster", "a_module", "--materialize", "*")
@@ -384,7 +385,7 @@ def test_real_data_in_danger_are_named(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_help_teaches() -> None:
-    said = " ".join(comity("dev", "--help").output.replace("│", " ").split())
+    said = " ".join(run_comity("dev", "--help").output.replace("│", " ").split())
     for words in (
         "disposable",
         "preview/dev",

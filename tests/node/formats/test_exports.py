@@ -22,15 +22,15 @@ from securesystemslib.exceptions import VerificationError
 from securesystemslib.signer import SSlibKey
 from structlog.testing import capture_logs
 
-from api_calls import equip, step, submit
+from api_calls import build_step_request, publish_automation_credential, submit_step
 from comity.node.client import MaterializationRequest, StartRequest
 from comity.node.formats.lineage_data import get_file_sha256
 from comity.protocol.bodies.execution import Content
 from comity.protocol.exchange.bundle import decode_bundle
 from comity.protocol.serialization.envelope import PAYLOAD_TYPE, compute_record_id
-from command_line import comity
-from houses import RunningHouse, found, inhabited, short_folder
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import InProcessNode, create_coalition, create_short_temp_dir, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
 
 pytestmark = pytest.mark.xdist_group("formats")
 TABLE = "application/vnd.comity.table.v1"
@@ -59,12 +59,14 @@ class Export:
         return self.data.decode()
 
 
-async def made(house: RunningHouse, asset: str, *inputs: str, asked: Any = (), **content: Any) -> str:
+async def made(house: InProcessNode, asset: str, *inputs: str, asked: Any = (), **content: Any) -> str:
     """Make a version whose bytes are the name of its asset. Returns its permit."""
-    answer = await submit(house, step(asset, *inputs, purpose="survival_study", **dict(asked)))
-    started = await house.ask(lambda client: client.start_output(StartRequest(answer.intent, asset)))
+    answer = await submit_step(
+        house, build_step_request(asset, *inputs, purpose="survival_study", **dict(asked))
+    )
+    started = await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, asset)))
     form = MaterializationRequest(answer.intent, started.start, asset, sha256(asset), len(asset), "text/csv")
-    await house.ask(lambda client: client.record_materialization(replace(form, **content)))
+    await house.call_api(lambda client: client.record_materialization(replace(form, **content)))
     return answer.permit
 
 
@@ -74,10 +76,10 @@ def exports() -> dict[str, Any]:
     said: dict[str, Any] = {}
 
     async def story(place: Path) -> None:
-        async with inhabited(found(place, (NORTH, SOUTH))) as houses:
+        async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
             north, south = houses[NORTH], houses[SOUTH]
-            await equip(north)
-            await equip(south)
+            await publish_automation_credential(north)
+            await publish_automation_credential(south)
             await made(south, "plain/theirs")
             await made(north, "plain/file")
             await made(north, "plain/table", media_type=TABLE)
@@ -86,9 +88,9 @@ def exports() -> dict[str, Any]:
             inputs = ("plain/file", "plain/table", "plain/unbound", "plain/old", f"{SOUTH}/plain/theirs")
             said["permit"] = await made(north, "plain/all", *inputs)
 
-            def export(name: str, form: str, *more: str, status: int = 0, at: RunningHouse = north) -> Any:
+            def export(name: str, form: str, *more: str, status: int = 0, at: InProcessNode = north) -> Any:
                 words = ("lineage", "export", name, "--home", at.home.path, "--format", form, "--force")
-                return comity(*words, "--out", place / "out", *more, status=status)
+                return run_comity(*words, "--out", place / "out", *more, status=status)
 
             def commands() -> None:
                 for form in ("bundle", "dsse", "in-toto", "prov"):
@@ -107,7 +109,7 @@ def exports() -> dict[str, Any]:
             await trio.to_thread.run_sync(commands)
 
     # The nodes' log would be among what the commands print.
-    with short_folder() as place, capture_logs():
+    with create_short_temp_dir() as place, capture_logs():
         trio.run(story, place)
     return said
 

@@ -19,34 +19,36 @@ from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, SUBJECTS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
-from nodes import RunningNode, running, until
-from stepping import make, step, submit
-from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World
+from core_steps import build_step_request, record_first_output, submit_and_wait
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
 
 pytestmark = pytest.mark.usefixtures("gossip")
 
 
 @pytest.fixture
 def world():
-    return World()
+    return MemoryCoalition()
 
 
 @pytest.fixture
 async def nodes(world):
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+    async with run_virtual_nodes(world) as nodes:
+        await advance_time_until(
+            lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
+        )
         yield nodes
 
 
-def automation(world: World, name: str) -> SignedRecord:
+def automation(world: MemoryCoalition, name: str) -> SignedRecord:
     return world[name].credentials["automation/main"][1]
 
 
-async def publish(node: RunningNode, record: SignedRecord) -> None:
+async def publish(node: VirtualTimeNode, record: SignedRecord) -> None:
     await node.service.call(lambda: node.core.publish([record]))
 
 
-def row(node: RunningNode, record: SignedRecord) -> object:
+def row(node: VirtualTimeNode, record: SignedRecord) -> object:
     return next(
         (
             each
@@ -57,7 +59,7 @@ def row(node: RunningNode, record: SignedRecord) -> object:
     )
 
 
-def effective(node: RunningNode, record: SignedRecord) -> bool:
+def effective(node: VirtualTimeNode, record: SignedRecord) -> bool:
     found = row(node, record)
     return found is not None and bool(found["effective"])
 
@@ -68,7 +70,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
     await nodes[SOUTH].stop()
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
-    await until(
+    await advance_time_until(
         lambda: (
             len(get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START).acknowledged)
             == 2
@@ -79,10 +81,10 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
     assert (reach.quorum, reach.effective) == (3, False)
     # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
     async with trio.open_nursery() as nursery:
-        back = nodes[SOUTH].reborn()
+        back = nodes[SOUTH].create_restarted_node()
         back.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
         await nursery.start(back.run)
-        await until(lambda: effective(nodes[NORTH], revocation))
+        await advance_time_until(lambda: effective(nodes[NORTH], revocation))
         nursery.cancel_scope.cancel()
     reach = get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START)
     assert reach.missing == (BOARD,)
@@ -93,8 +95,8 @@ async def test_what_is_effective_gains_no_permit_any_more(autojump_clock, world,
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     # The requester itself has not heard of it; a quorum has.
     await publish(nodes[BOARD], revocation)
-    await until(lambda: effective(nodes[BOARD], revocation))
-    answer = await submit(nodes[NORTH], world, step("plain/a"))
+    await advance_time_until(lambda: effective(nodes[BOARD], revocation))
+    answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     assert answer.outcome == "refuse"
 
 
@@ -102,23 +104,23 @@ async def test_what_is_effective_gains_no_permit_any_more(autojump_clock, world,
 async def test_each_node_acknowledges_once_also_after_a_restart(autojump_clock, world, nodes):
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
-    await until(lambda: all(effective(node, revocation) for node in nodes.values()))
-    await until(lambda: all(len(said(node)) == 4 for node in nodes.values()))
+    await advance_time_until(lambda: all(effective(node, revocation) for node in nodes.values()))
+    await advance_time_until(lambda: all(len(said(node)) == 4 for node in nodes.values()))
     await nodes[SOUTH].stop()
     # In the same second it would write the same record.
     with trio.move_on_after(5):
         await trio.sleep_forever()
     async with trio.open_nursery() as nursery:
-        again = nodes[SOUTH].reborn()
+        again = nodes[SOUTH].create_restarted_node()
         again.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
         await nursery.start(again.run)
-        await until(lambda: again.core.voter.is_ready_to_vote(again.core.clock.now()))
+        await advance_time_until(lambda: again.core.voter.is_ready_to_vote(again.core.clock.now()))
         await again.service.call(lambda: None)
         assert len(said(again)) == 4
         nursery.cancel_scope.cancel()
 
 
-def said(node: RunningNode) -> list[object]:
+def said(node: VirtualTimeNode) -> list[object]:
     return list(node.core.record_set.state.list_by_kind("acknowledgement"))
 
 
@@ -127,7 +129,7 @@ async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_cl
     nothing = world[SOUTH].revoke(b"\x07" * 32)
     for record in (foreign, nothing):
         await publish(nodes[SOUTH], record)
-    await until(lambda: all(row(node, nothing) for node in nodes.values()))
+    await advance_time_until(lambda: all(row(node, nothing) for node in nodes.values()))
     for node in nodes.values():
         await node.service.call(lambda: None)
         assert said(node) == []
@@ -140,14 +142,14 @@ async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_cl
     )
 
 
-def held(node: RunningNode, record: SignedRecord) -> VerifiedRecord[Any]:
+def held(node: VirtualTimeNode, record: SignedRecord) -> VerifiedRecord[Any]:
     found = node.core.record_set.get(record.id)
     assert found is not None
     return found
 
 
 async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged_then(autojump_clock) -> None:
-    world = World()
+    world = MemoryCoalition()
     credential = world[NORTH].credential("agent/late", kind="agent")
     revocation = world[NORTH].revoke(credential.id)
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
@@ -168,14 +170,14 @@ async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock,
         await publish(nodes[NORTH], record)
     revocation = north.revoke(agent.id, by=north.credentials["operator/lead"][0])
     await publish(nodes[NORTH], revocation)
-    await until(lambda: effective(nodes[SOUTH], revocation))
+    await advance_time_until(lambda: effective(nodes[SOUTH], revocation))
     shown = row(nodes[SOUTH], revocation)
     assert shown["takes_back"][0]["counts"] is True
     assert revocations.get_revocation_status(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
 
 
 async def test_many_are_acknowledged_together(autojump_clock) -> None:
-    world = World()
+    world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     count = SUBJECTS_MAX + 3
     other = world[NORTH].credential("operator/other")
@@ -190,7 +192,7 @@ async def test_many_are_acknowledged_together(autojump_clock) -> None:
 
 async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acknowledged_module, "WAITING_PER_MEMBER_MAX", 8)
-    world = World()
+    world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     credential = world[NORTH].credential("operator/late")
     revocation = world[NORTH].revoke(credential.id)
@@ -207,7 +209,7 @@ async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest
 
 
 async def test_no_more_is_acknowledged_than_is_looked_at(autojump_clock) -> None:
-    world = World()
+    world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     credential = automation(world, NORTH).id
     for number in range(ADVERSE_PER_SUBJECT_MAX + 20):
@@ -227,24 +229,24 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clo
     await publish(nodes[SOUTH], second)
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
-    await until(lambda: effective(nodes[NORTH], revocation))
+    await advance_time_until(lambda: effective(nodes[NORTH], revocation))
     reach = get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START)
     # The second node may vote, and has said nothing.
     assert reach.missing == (SOUTH,)
-    author = world[SOUTH].node_author("n2", second)
+    author = world[SOUTH].build_node_identity("n2", second)
     body = Acknowledgement(salt=NO_SALT)
     await publish(
         nodes[SOUTH], author.create_record("acknowledgement", body, START, subject=(revocation.id,))
     )
-    await until(
+    await advance_time_until(
         lambda: get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START).missing == ()
     )
 
 
 async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump_clock, world, nodes):
     north = nodes[NORTH]
-    answer = await submit(north, world, step("plain/a"))
-    await make(north, answer, b"made")
+    answer = await submit_and_wait(north, world, build_step_request("plain/a"))
+    await record_first_output(north, answer, b"made")
     target = record_lookup.resolve_record_id(north.core, "plain/a", None)
     (made,) = ancestry.build_lineage(north.core, target)["actuations"]
     assert made["marks"] == []
@@ -262,19 +264,21 @@ async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autoj
 async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await publish(north, world[NORTH].owner_policy(plain=("standing", START + YEAR)))
-    await make(north, await submit(north, world, step("plain/a")), b"made")
-    form = step("plain/b", f"{NORTH}/plain/a")
-    answer = await submit(institute, world, form)
+    await record_first_output(
+        north, await submit_and_wait(north, world, build_step_request("plain/a")), b"made"
+    )
+    form = build_step_request("plain/b", f"{NORTH}/plain/a")
+    answer = await submit_and_wait(institute, world, form)
     assert answer.outcome == "execute"
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(north, revocation)
-    await until(lambda: row(institute, revocation) is not None)
+    await advance_time_until(lambda: row(institute, revocation) is not None)
     with pytest.raises(RequestRefusedError, match="invalidates the permit") as refused:
-        await make(institute, answer, b"used")
+        await record_first_output(institute, answer, b"used")
     assert refused.to_json.code == "adverse_held"
     # It stands all the same: with the mark named, it is permitted again, in a round of a later second.
     with trio.move_on_after(2):
         await trio.sleep_forever()
-    again = await submit(institute, world, form)
+    again = await submit_and_wait(institute, world, form)
     assert (again.outcome, again.intent) == ("execute", answer.intent)
-    await make(institute, again, b"used")
+    await record_first_output(institute, again, b"used")

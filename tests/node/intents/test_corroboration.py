@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from asset_versions import materialize_version, request_permit
 from comity.node.client.step_schemas import CheckRequest, CodedReason, VerificationRequest
 from comity.node.intents.deciding import explanations
 from comity.node.intents.execution import verifications
-from nodes import RunningNode, running, until
-from stepping import defaults, step
-from versions_made import asked, make
-from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
+from core_steps import build_step_defaults, build_step_request
+from memory_coalition import FOUR_MEMBERS, INSTITUTE, NORTH, RULES, SOUTH, MemoryCoalition, build_policy_body
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
 
 A = f"{NORTH}/plain/a"
 pytestmark = pytest.mark.usefixtures("gossip")
@@ -25,40 +25,45 @@ DEMANDING = RULES + (
 )
 
 
-async def check(node: RunningNode, version: bytes, *, passed: bool, severity: Any = "error") -> None:
+async def check(node: VirtualTimeNode, version: bytes, *, passed: bool, severity: Any = "error") -> None:
     form = CheckRequest(
         A if node.name != NORTH else "plain/a", version.hex(), "rows_there", passed, severity=severity
     )
     await node.service.call(lambda: verifications.record_check_result(node.core, form))
 
 
-async def weighed(node: RunningNode, world: World, run: str) -> Any:
+async def weighed(node: VirtualTimeNode, world: MemoryCoalition, run: str) -> Any:
     """What a dry run says of the weight of a work on the version."""
     await node.service.fetch_head(A, "")
-    form, given = step("plain/b", A, run=run, step="s"), defaults(world, node.name)
+    form, given = (
+        build_step_request("plain/b", A, run=run, build_step_request="s"),
+        build_step_defaults(world, node.name),
+    )
     answer = await node.service.call(
-        lambda: explanations.explain_step(node.core, form, given, frozenset(FOUR), tier=0)
+        lambda: explanations.explain_step(node.core, form, given, frozenset(FOUR_MEMBERS), tier=0)
     )
     return answer.weights[0]
 
 
-def knows(node: RunningNode, version: bytes, outcome: str, member: str) -> bool:
+def knows(node: VirtualTimeNode, version: bytes, outcome: str, member: str) -> bool:
     said = node.core.record_set.list_by_subject(version)
     return any((each.header.outcome, each.member) == (outcome, member) for each in said)
 
 
 async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None:
-    world = World(FOUR, policy=policy_body(observation_weight=100_000))
-    async with running(world) as nodes:
+    world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(observation_weight=100_000))
+    async with run_virtual_nodes(world) as nodes:
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
-        a = await make(north, world, "plain/a")
+        a = await materialize_version(north, world, "plain/a")
         before = await weighed(institute, world, "before")
         assert [(term.code, term.ppm) for term in before.terms] == [("authority_class", 600_000)]
         await check(north, a, passed=True)
         await south.service.fetch_head(A, "")
         form = VerificationRequest(a.hex(), "passed", checks=[CodedReason("read_by_hand")])
         await south.service.call(lambda: verifications.record_verification(south.core, form))
-        await until(lambda: knows(institute, a, "passed", NORTH) and knows(institute, a, "passed", SOUTH))
+        await advance_time_until(
+            lambda: knows(institute, a, "passed", NORTH) and knows(institute, a, "passed", SOUTH)
+        )
         after = await weighed(institute, world, "after")
         assert [(term.source, term.ppm) for term in after.terms[1:]] == [(NORTH, 100_000), (SOUTH, 100_000)]
         assert (before.ppm, after.ppm) == (600_000, 676_000)
@@ -66,17 +71,17 @@ async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None
 
 
 async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_that(autojump_clock) -> None:
-    world = World(FOUR, policy=policy_body(DEMANDING))
-    async with running(world) as nodes:
+    world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(DEMANDING))
+    async with run_virtual_nodes(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]
-        a = await make(north, world, "plain/a")
-        unchecked = await asked(institute, world, "plain/b", A)
+        a = await materialize_version(north, world, "plain/a")
+        unchecked = await request_permit(institute, world, "plain/b", A)
         assert (unchecked.outcome, [c.code for c in unchecked.causes]) == ("defer", ["check_missing"])
         await check(north, a, passed=True)
         waiting = institute.core.requester.get_tracked_intent(bytes.fromhex(unchecked.intent))
         assert waiting is not None
         # It goes on by itself, under the same intent.
-        await until(lambda: waiting.status == "permitted")
+        await advance_time_until(lambda: waiting.status == "permitted")
         await check(north, a, passed=False, severity="warn")
-        await until(lambda: knows(institute, a, "observed", NORTH))
-        assert (await asked(institute, world, "plain/c", A)).outcome == "defer"
+        await advance_time_until(lambda: knows(institute, a, "observed", NORTH))
+        assert (await request_permit(institute, world, "plain/c", A)).outcome == "defer"

@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 import trio
 
-from audited import run
+from audit_scenario import run_cli
 from comity.node.client import LaunchRequest, LaunchStepSpec, NodeClient, OutputSpec, RunStatusRequest
 from comity.node.signing import approvals_and_tickets
 from comity.node.signing.context import SigningContext, now
 from comity.protocol.serialization.envelope import SignedRecord
-from command_line import comity
-from houses import DEADLINE_S, RunningHouse
-from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
-from waiting import Wait
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import DEADLINE_S, InProcessNode
+from memory_coalition import NORTH, SOUTH
+from waiting import PollTimer
+from web_ui_actions import CONTEXT, OFFICER, run_members_with_web_ui, submit_deferred_step
 
 pytestmark = pytest.mark.slow_file
 
@@ -29,7 +29,7 @@ SHOWN = r'"no birth dates, \"please\" ' + "\u05d0" + r'\u3164"'
 
 @pytest.fixture
 async def houses(place):
-    async with pair(place) as running:
+    async with run_members_with_web_ui(place) as running:
         yield running
 
 
@@ -45,16 +45,16 @@ def south(houses):
 
 @pytest.fixture
 async def asked(north):
-    return await ask_for_pooled(north)
+    return await submit_deferred_step(north)
 
 
 async def approver(
-    house: RunningHouse, place: Path, name: str, *, authority_class: str = OFFICER, subject: str = ""
+    house: InProcessNode, place: Path, name: str, *, authority_class: str = OFFICER, subject: str = ""
 ) -> tuple[object, ...]:
     """Somebody who may approve: the options that name the key and the credential."""
     key = place / f"{name}.pem"
-    comity("key", "new", key)
-    issued = await run(
+    run_comity("key", "new", key)
+    issued = await run_cli(
         house,
         *("credential", "issue", "--subject", subject or f"operator/{name}", "--kind", "person"),
         *("--class", authority_class, "--public", place / f"{name}.pub.json"),
@@ -63,32 +63,34 @@ async def approver(
     return "--key", key, "--credential", issued.json["credential"]
 
 
-async def intent(house: RunningHouse, wanted: str) -> Any:
-    return await house.ask(lambda client: client.get_intent(wanted), "reader")
+async def intent(house: InProcessNode, wanted: str) -> Any:
+    return await house.call_api(lambda client: client.get_intent(wanted), "reader")
 
 
-async def heard(house: RunningHouse, record: str) -> None:
+async def heard(house: InProcessNode, record: str) -> None:
     """Wait until a record is held."""
     with trio.fail_after(DEADLINE_S):
-        await house.ask(lambda client: client.get_record(record), "reader")
+        await house.call_api(lambda client: client.get_record(record), "reader")
 
 
 async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, asked):
     officer = await approver(south, place, "one")
-    wait = Wait(DEADLINE_S)
+    wait = PollTimer(DEADLINE_S)
     while (before := await intent(north, asked.intent))["votes"].get(SOUTH) != "defer":
-        await wait.let_run(before)
-    said = (await run(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")).json
+        await wait.pause_async(before)
+    said = (
+        await run_cli(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")
+    ).json
     assert (said["told"], said["problem"]) == ([NORTH], "")
     await heard(north, said["declined"])
     sentence = f"declined by spiffe://{SOUTH}/operator/one ({OFFICER} at {SOUTH}): {SHOWN}"
     take_back = f"comity intent withdraw {asked.intent}"
     for house in (north, south):
         for words in (("waiting",), ("why", asked.intent), ("intent", "show", asked.intent)):
-            shown = (await run(house, *words)).output
+            shown = (await run_cli(house, *words)).output
             assert f"because {sentence}" in shown, words
     for words in (("waiting",), ("why", asked.intent)):
-        assert take_back in (await run(north, *words)).output
+        assert take_back in (await run_cli(north, *words)).output
     after = await intent(north, asked.intent)
     assert [(row["reason"], row["by"]) for row in after["declined"]] == [
         (REASON, f"spiffe://{SOUTH}/operator/one")
@@ -111,7 +113,7 @@ async def test_a_held_run_says_who_declined(place, north, south):
     held = await north.ask(lambda client: client.submit_launch(form))
     officer = await approver(south, place, "one")
     words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
-    await heard(north, (await run(south, *words)).json["declined"])
+    await heard(north, (await run_cli(south, *words)).json["declined"])
     (standing,) = await north.ask(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
     (cause,) = standing.steps["pooled"].declined
     assert standing.standing == "waits"
@@ -122,21 +124,21 @@ async def test_a_held_run_says_who_declined(place, north, south):
 async def test_who_declined_may_approve_and_take_it_back(place, north, south, asked):
     officer = await approver(south, place, "one")
     words = ("approve", asked.intent, *officer)
-    await run(south, *words, "--decline", "first", "--yes")
-    await run(south, *words, "--decline", "second", "--yes")
+    await run_cli(south, *words, "--decline", "first", "--yes")
+    await run_cli(south, *words, "--decline", "second", "--yes")
     assert len((await intent(south, asked.intent))["declined"]) == 1
-    back = (await run(south, *words, "--withdraw", "--json")).json
+    back = (await run_cli(south, *words, "--withdraw", "--json")).json
     assert [each["told"] for each in back["withdrawn"]] == [[NORTH]]
     await heard(north, back["withdrawn"][0]["record"])
     for house in (north, south):
-        assert "declined" not in (await run(house, "waiting")).output
-    assert "has not declined it" in (await run(south, *words, "--withdraw", status=2)).errors
-    await run(south, *words, "--decline", "third", "--yes")
-    await run(south, *words, "--yes")
+        assert "declined" not in (await run_cli(house, "waiting")).output
+    assert "has not declined it" in (await run_cli(south, *words, "--withdraw", status=2)).errors
+    await run_cli(south, *words, "--decline", "third", "--yes")
+    await run_cli(south, *words, "--yes")
     decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
     assert decided.outcome == "execute"
     assert decided.declined == []
-    too_late = await run(south, *words, "--decline", "fourth", "--yes", status=2)
+    too_late = await run_cli(south, *words, "--decline", "fourth", "--yes", status=2)
     assert "Withdraw the approval with --withdraw" in too_late.errors
 
 
@@ -146,7 +148,7 @@ async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
     requester = await approver(north, place, "three", subject="node/n1")
     for house, options in ((south, steward), (north, requester)):
         words = ("approve", asked.intent, *options, "--decline", "never", "--yes", "--json")
-        said = (await run(house, *words, status=1)).json
+        said = (await run_cli(house, *words, status=1)).json
         assert (
             said["problem"]
             == "no intent on this node is waiting for an approval that this credential could provide"
@@ -154,20 +156,20 @@ async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
         await heard(north, said["declined"])
     why: Any = await north.ask(partial(NodeClient.get_explanation, name=asked.intent), "reader")
     assert why["intents"][0]["intent"]["declined"] == []
-    assert "declined" not in (await run(north, "waiting")).output
+    assert "declined" not in (await run_cli(north, "waiting")).output
 
 
 async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(place, south, asked):
     officer = await approver(south, place, "one")
     for reason in ("", " ", "\u3164\u200b", "a\nb", "a\u202eb", "\x1b[2J", "x" * 256):
         words = ("approve", asked.intent, *officer, "--decline", reason, "--yes")
-        said = await run(south, *words, status=2)
+        said = await run_cli(south, *words, status=2)
         assert "The reason must be a single line of 1 to 255 characters" in said.errors, reason
     assert (await intent(south, asked.intent))["declined"] == []
 
     key = place / "one.pem"
     before = key.read_bytes()
-    refused = await run(south, "approve", asked.intent, *officer, "--yes", "--out", key, status=2)
+    refused = await run_cli(south, "approve", asked.intent, *officer, "--yes", "--out", key, status=2)
     assert "already exists" in refused.errors
     assert key.read_bytes() == before
 
@@ -175,7 +177,7 @@ async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(p
 async def test_a_word_under_one_credential_is_none_under_another(place, south, asked):
     """Somebody who is an officer and a steward says no as the one, whatever they have said as the other."""
     officer = await approver(south, place, "one")
-    issued = await run(
+    issued = await run_cli(
         south,
         *(
             "credential",
@@ -193,31 +195,31 @@ async def test_a_word_under_one_credential_is_none_under_another(place, south, a
     words = ("approve", asked.intent)
     assert (
         "the approval must come from the authority class"
-        in (await run(south, *words, *steward, "--yes", status=1)).output
+        in (await run_cli(south, *words, *steward, "--yes", status=1)).output
     )
-    await run(south, *words, *officer, "--decline", "no", "--yes")
-    await run(south, *words, *steward, "--yes", status=1)
+    await run_cli(south, *words, *officer, "--decline", "no", "--yes")
+    await run_cli(south, *words, *steward, "--yes", status=1)
     assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["no"]
 
 
 async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place, south, asked):
     officer = await approver(south, place, "one")
-    issued = await run(
+    issued = await run_cli(
         south,
         *("credential", "issue", "--subject", "operator/one", "--kind", "person", "--class", OFFICER),
         *("--public", place / "one.pub.json", "--asset", "*/pooled", "--json"),
     )
     mistaken = (*officer[:3], issued.json["credential"])
-    await run(south, "approve", asked.intent, *mistaken, "--yes", status=1)
-    assert asked.intent in [row["intent"] for row in (await run(south, "waiting", "--json")).json]
+    await run_cli(south, "approve", asked.intent, *mistaken, "--yes", status=1)
+    assert asked.intent in [row["intent"] for row in (await run_cli(south, "waiting", "--json")).json]
 
 
 async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(place, monkeypatch, south, asked):
     words = ("approve", asked.intent, *await approver(south, place, "one"), "--yes", "--decline")
     with monkeypatch.context() as ahead:
         ahead.setattr(approvals_and_tickets, "now", lambda: now() + 100_000)
-        await run(south, *words, "of tomorrow", status=1)
-    await run(south, *words, "of today")
+        await run_cli(south, *words, "of tomorrow", status=1)
+    await run_cli(south, *words, "of today")
     assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["of today"]
 
 
@@ -227,10 +229,10 @@ async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, mo
     words = ("approve", asked.intent, *officer, "--yes")
     with monkeypatch.context() as earlier:
         earlier.setattr(approvals_and_tickets, "now", lambda: now() - 9_000)
-        await run(south, *words, "--decline", "no")
+        await run_cli(south, *words, "--decline", "no")
         # It has ended when it is given: so the intent stays open.
         earlier.setattr(approvals_and_tickets, "now", lambda: now() - 8_000)
-        said = await run(south, *words, "--hours", "1", "--json", status=1)
+        said = await run_cli(south, *words, "--hours", "1", "--json", status=1)
     assert (await intent(south, asked.intent))["declined"] == []
 
     def taken_back() -> SignedRecord:

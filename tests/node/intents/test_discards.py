@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import make, solo, step, submit
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
 from comity.node.client import (
     CodedReason,
     DiscardRequest,
@@ -23,9 +23,9 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.protocol.serialization.identifiers import sha256
-from command_line import comity
-from houses import RunningHouse
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH
 
 ASSET = f"{NORTH}/plain/a"
 CONTENT = b"more than is permitted"
@@ -34,46 +34,46 @@ WHY = CodedReason(
 )
 
 
-async def begun(house: RunningHouse) -> tuple[StepResponse, DiscardRequest]:
-    answer = await submit(house, step("plain/a"))
-    started = await house.ask(partial(NodeClient.start_output, form=StartRequest(answer.intent, ASSET)))
+async def begun(house: InProcessNode) -> tuple[StepResponse, DiscardRequest]:
+    answer = await submit_step(house, build_step_request("plain/a"))
+    started = await house.call_api(partial(NodeClient.start_output, form=StartRequest(answer.intent, ASSET)))
     digest = sha256(CONTENT).hex()
     return answer, DiscardRequest(
         answer.intent, started.start, ASSET, digest, len(CONTENT), "text/csv", [WHY]
     )
 
 
-async def discard(house: RunningHouse, form: DiscardRequest) -> Any:
-    return await house.ask(partial(NodeClient.record_discard, form=form))
+async def discard(house: InProcessNode, form: DiscardRequest) -> Any:
+    return await house.call_api(partial(NodeClient.record_discard, form=form))
 
 
 @pytest.mark.slow
 async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer, form = await begun(house)
         said = await discard(house, form)
-        staged = await house.ask(lambda client: client.get_record(said.actuation), "reader")
+        staged = await house.call_api(lambda client: client.get_record(said.actuation), "reader")
         assert (staged["header"]["outcome"], staged["body"]["content"]["size"]) == ("staged", len(CONTENT))
-        failed = await house.ask(lambda client: client.get_record(said.verification), "reader")
+        failed = await house.call_api(lambda client: client.get_record(said.verification), "reader")
         assert (failed["header"]["outcome"], failed["header"]["subject"]) == ("failed", [said.actuation])
         assert [check["code"] for check in failed["body"]["checks"]] == ["staged_column_not_permitted"]
         # It is nobody's lineage: not read, no head, and the permit is still good for another attempt.
         read = ReadRequest("", ASSET, form.digest, form.size)
-        assert not (await house.ask(partial(NodeClient.verify_input, form=read))).admitted
-        again = await submit(house, step("plain/a"))
+        assert not (await house.call_api(partial(NodeClient.verify_input, form=read))).admitted
+        again = await submit_step(house, build_step_request("plain/a"))
         assert again.intent == answer.intent
-        await make(house, again, b"within")
-        lineage = await house.ask(lambda client: client.get_lineage(ASSET), "reader")
+        await materialize_output(house, again, b"within")
+        lineage = await house.call_api(lambda client: client.get_lineage(ASSET), "reader")
         assert said.actuation not in str(lineage)
 
 
 async def test_why_says_for_what_it_was_discarded(place: Path) -> None:
     """Of the run, of the asset and of the intent."""
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer, form = await begun(house)
         await discard(house, form)
         for what in ("run-1", "plain/a", answer.intent):
-            said = await trio.to_thread.run_sync(partial(comity, "why", what, "--home", house.home.path))
+            said = await trio.to_thread.run_sync(partial(run_comity, "why", what, "--home", house.home.path))
             assert "plain/a failed after it was permitted: its result was discarded" in said.output
             assert "by run run-1; the staged result was discarded" in said.output
             assert "discarded because staged_column_not_permitted (column inst)" in said.output
@@ -82,16 +82,16 @@ async def test_why_says_for_what_it_was_discarded(place: Path) -> None:
 
 
 async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer, form = await begun(house)
-        await make(house, answer, b"within")
+        await materialize_output(house, answer, b"within")
         with pytest.raises(NotPermittedError) as caught:
             await discard(house, form)
         assert caught.value.code == "permit_used"
 
 
 async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         _, form = await begun(house)
         for changes, code in (
             ({"start": "00" * 32}, "start_unknown"),
@@ -107,9 +107,9 @@ async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
 
 @pytest.mark.slow
 async def test_many_reasons_are_cut_to_what_a_record_names(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         _, form = await begun(house)
         causes = [CodedReason("staged_column_not_permitted", {"number": n}) for n in range(200)]
         said = await discard(house, dataclasses.replace(form, causes=causes))
-        failed = await house.ask(lambda client: client.get_record(said.verification), "reader")
+        failed = await house.call_api(lambda client: client.get_record(said.verification), "reader")
         assert len(failed["body"]["checks"]) == 64

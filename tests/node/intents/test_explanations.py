@@ -16,11 +16,11 @@ from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
 from comity.node.intents.drafting.drafts import draft_intent, is_governed
+from core_steps import build_step_defaults, build_step_request
+from memory_coalition import BOARD, FOUR_MEMBERS, NORTH, RULES, START, MemoryCoalition, build_policy_body
 from memory_network import MemoryNetwork
-from next_epochs import successor
-from nodes import RunningNode, TrioClock, still
-from stepping import defaults, step
-from world import BOARD, FOUR, NORTH, RULES, START, World, policy_body
+from next_epochs import build_next_epoch
+from virtual_time_nodes import TrioClock, VirtualTimeNode, create_standalone_core
 
 APPROVED = """
 @id("officer") @mode("defer") @reason("approval_missing") @needs("approval(class=data-protection-officer)")
@@ -29,9 +29,9 @@ unless { context.approvals.contains("data-protection-officer") };
 """
 
 
-def node_of(world: World) -> RunningNode:
+def node_of(world: MemoryCoalition) -> VirtualTimeNode:
     """A node that reaches nobody."""
-    node = RunningNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
+    node = VirtualTimeNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
     node.core.admit_records(world.common)
     node.core.drain_outbox()
     return node
@@ -41,7 +41,7 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or its ask, signed and thrown away, would contradict the real ask of the same second."""
-    world = World()
+    world = MemoryCoalition()
     node = node_of(world)
     cases: list[EvaluationContext] = []
 
@@ -50,10 +50,15 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
         return explain_deferral(case)
 
     monkeypatch.setattr(explanations, "explain_deferral", kept)
-    explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
+    explain_step(
+        node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS)
+    )
     (case,) = cases
     assert case.intent.body.run.orchestrator == ORCHESTRATOR
-    assert case.intent.id != draft_intent(node.core, step("plain/a"), defaults(world, NORTH)).intent.id
+    assert (
+        case.intent.id
+        != draft_intent(node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH)).intent.id
+    )
     for record in (case.intent, case.vote_request):
         assert node.core.record_set.peek(record.id) is None
         assert node.store.find_existing_ids([record.id]) == frozenset()
@@ -63,11 +68,13 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
 async def test_a_fault_is_explained_as_an_abstention(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = World()
+    world = MemoryCoalition()
     node = node_of(world)
     fault = DeferralExplanation(EvaluationFault("policy_fault", "policy_engine_failed"))
     monkeypatch.setattr(explanations, "explain_deferral", lambda case: fault)
-    answer = explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
+    answer = explain_step(
+        node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS)
+    )
     assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
 
 
@@ -75,43 +82,48 @@ async def test_a_fault_is_explained_as_an_abstention(
 @pytest.mark.parametrize(
     ("output", "reachable", "outcome"),
     [
-        ("plain/a", FOUR, "execute"),
-        ("plain/a", FOUR[:2], "held"),
-        ("pooled", FOUR, "defer"),
-        ("forbidden/a", FOUR, "refuse"),
-        ("scratch", FOUR, "ungoverned"),
+        ("plain/a", FOUR_MEMBERS, "execute"),
+        ("plain/a", FOUR_MEMBERS[:2], "held"),
+        ("pooled", FOUR_MEMBERS, "defer"),
+        ("forbidden/a", FOUR_MEMBERS, "refuse"),
+        ("scratch", FOUR_MEMBERS, "ungoverned"),
     ],
 )
 async def test_what_would_be_decided(
     autojump_clock: object, output: str, reachable: tuple[str, ...], outcome: str
 ) -> None:
-    world = World()
+    world = MemoryCoalition()
     node = node_of(world)
-    answer = explain_step(node.core, step(output), defaults(world, NORTH), frozenset(reachable))
+    answer = explain_step(
+        node.core, build_step_request(output), build_step_defaults(world, NORTH), frozenset(reachable)
+    )
     assert answer.outcome == outcome
 
 
 async def test_data_of_a_former_member_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
-    world = World()
-    node, reads = node_of(world), replace(step("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
+    world = MemoryCoalition()
+    node, reads = (
+        node_of(world),
+        replace(build_step_request("notes"), inputs=[InputSpec(f"{BOARD}/patients")]),
+    )
     assert is_governed(node.core, reads)
-    node.core.accept_epoch(successor(world, START - 1, without=(BOARD,)))
+    node.core.accept_epoch(build_next_epoch(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.record_set.epoch.members
     assert is_governed(node.core, reads)
     with pytest.raises(
         RequestRefusedError, match=f"no materialization record for {BOARD}/patients"
     ) as refused:
-        draft_intent(node.core, reads, defaults(world, NORTH))
+        draft_intent(node.core, reads, build_step_defaults(world, NORTH))
     assert "writes this asset has left the coalition" in refused.to_json.hint
 
 
 def test_what_would_be_withheld_after_an_approval_is_said() -> None:
-    world = World(policy=policy_body(RULES + APPROVED))
-    core = still(world, NORTH)
+    world = MemoryCoalition(policy=build_policy_body(RULES + APPROVED))
+    core = create_standalone_core(world, NORTH)
     output = OutputSpec("released", columns=["inst", "time", "age"], isolates=True)
-    asked = replace(step("released"), outputs=[output], purpose="survival_study")
-    answer = explain_step(core, asked, defaults(world, NORTH), frozenset(FOUR))
+    asked = replace(build_step_request("released"), outputs=[output], purpose="survival_study")
+    answer = explain_step(core, asked, build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS))
     assert (answer.outcome, answer.outputs) == ("defer", [])
     ((permitted,),) = answer.lifted
     assert permitted.columns

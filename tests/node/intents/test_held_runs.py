@@ -12,7 +12,13 @@ import msgspec
 import pytest
 import trio
 
-from api_calls import equip, make, solo, step, submit
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
 from comity.node.client import (
     AbandonRunRequest,
     CodedReason,
@@ -38,19 +44,19 @@ from comity.node.notify.notifications import IntentChangeDetector, capture_snaps
 from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_at_scrape
 from comity.protocol.serialization.identifiers import sha256
-from command_line import comity
-from houses import DEADLINE_S, RunningHouse, found, inhabited
-from nodes import still
-from page_visits import CONTEXT, pair
-from waiting import Wait
-from world import NORTH, SOUTH, START, World
+from command_line import run_comity
+from in_process_nodes import DEADLINE_S, InProcessNode, create_coalition, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
+from waiting import PollTimer
+from web_ui_actions import CONTEXT, run_members_with_web_ui
 
 pytestmark = pytest.mark.slow_file
 
 
 @pytest.fixture
 async def house(place):
-    async with solo(place) as running:
+    async with run_solo_node(place) as running:
         yield running
 
 
@@ -60,30 +66,30 @@ def unit(output: str, *inputs: str) -> LaunchStepSpec:
     )
 
 
-async def launch(house: RunningHouse, run: str, *steps: LaunchStepSpec, **changes: Any) -> LaunchResponse:
+async def launch(house: InProcessNode, run: str, *steps: LaunchStepSpec, **changes: Any) -> LaunchResponse:
     code = sha256(b"code").hex()
     form = LaunchRequest("dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=0.3)
-    return await house.ask(lambda client: client.submit_launch(dataclasses.replace(form, **changes)))
+    return await house.call_api(lambda client: client.submit_launch(dataclasses.replace(form, **changes)))
 
 
-async def standing(house: RunningHouse, run: str) -> HeldRunStatus:
-    (said,) = await house.ask(lambda client: client.get_run_statuses(RunStatusRequest([run])))
+async def standing(house: InProcessNode, run: str) -> HeldRunStatus:
+    (said,) = await house.call_api(lambda client: client.get_run_statuses(RunStatusRequest([run])))
     return said
 
 
-async def end(house: RunningHouse, run: str) -> list[str]:
-    return (await house.ask(lambda client: client.abandon_run(AbandonRunRequest(run)))).withdrawn
+async def end(house: InProcessNode, run: str) -> list[str]:
+    return (await house.call_api(lambda client: client.abandon_run(AbandonRunRequest(run)))).withdrawn
 
 
-async def waiting(house: RunningHouse) -> list[Any]:
-    rows: list[Any] = await house.ask(NodeClient.list_waiting_intents, "reader")
+async def waiting(house: InProcessNode) -> list[Any]:
+    rows: list[Any] = await house.call_api(NodeClient.list_waiting_intents, "reader")
     return rows
 
 
-async def until_waiting(house: RunningHouse, count: int) -> list[Any]:
-    wait = Wait(DEADLINE_S)
+async def until_waiting(house: InProcessNode, count: int) -> list[Any]:
+    wait = PollTimer(DEADLINE_S)
     while len(rows := await waiting(house)) != count:
-        await wait.let_run(rows)
+        await wait.pause_async(rows)
     return rows
 
 
@@ -115,7 +121,7 @@ async def test_every_held_run_knows_where_its_intent_stands(house):
         said = await standing(house, run)
         assert (said.standing, said.steps["pooled"].intent) == ("waits", first.steps[0].intent)
         assert said.steps["pooled"].votes == {NORTH: "defer"}
-        why: Any = await house.ask(partial(NodeClient.get_explanation, name=run), "reader")
+        why: Any = await house.call_api(partial(NodeClient.get_explanation, name=run), "reader")
         assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
@@ -127,7 +133,7 @@ async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house)
     assert await end(house, "run-2") == [intent]
     assert await end(house, "run-2") == []
     assert await waiting(house) == []
-    shown: Any = await house.ask(lambda client: client.get_intent(intent), "reader")
+    shown: Any = await house.call_api(lambda client: client.get_intent(intent), "reader")
     assert (shown["standing"], shown["outcome"]) == ("withdrawn", "refuse")
     # Who wants it again asks anew.
     again = await launch(house, "run-1", unit("pooled"))
@@ -136,12 +142,12 @@ async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house)
 
 @pytest.mark.quick
 async def test_what_is_launched_while_automation_has_no_credential_is_held(place: Path) -> None:
-    async with inhabited(found(place, (NORTH,))) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH,))) as houses:
         (said,) = (await launch(houses[NORTH], "run-1", unit("plain/a"))).steps
         assert (said.outcome, [need.code for need in said.needs]) == ("defer", ["credential_missing"])
         assert "comity credential issue" in said.needs[0].message
         assert [row["run"] for row in await waiting(houses[NORTH])] == ["run-1"]
-        await equip(houses[NORTH])
+        await publish_automation_credential(houses[NORTH])
         (said,) = (await launch(houses[NORTH], "run-1", unit("plain/a"))).steps
         assert said.outcome == "execute"
 
@@ -156,10 +162,12 @@ async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(ho
 
 
 async def test_a_run_whose_input_was_made_anew_is_asked_for_again(house):
-    await make(house, await submit(house, step("plain/a")), b"first")
+    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"first")
     before = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
     assert (await standing(house, "run-1")).standing == "waits"
-    await make(house, await submit(house, step("plain/a", run="again")), b"second")
+    await materialize_output(
+        house, await submit_step(house, build_step_request("plain/a", run="again")), b"second"
+    )
     assert (await standing(house, "run-1")).standing == "ready"
     # As the queue does then. Nobody is asked to approve the intent on the older version any more.
     after = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
@@ -171,11 +179,11 @@ async def test_a_run_whose_input_was_made_anew_is_asked_for_again(house):
 async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
     before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
     await launch(house, "run-1", unit("pooled"))
-    why = partial(comity, "why", "run-1", "--home", house.home.path)
+    why = partial(run_comity, "why", "run-1", "--home", house.home.path)
     assert "requested with code" not in (await trio.to_thread.run_sync(why)).output
     (asked,) = await waiting(house)
     # Records tell seconds apart, and nobody deploys within one.
-    await house.until(lambda status: status["now"] > asked["at"])
+    await house.wait_for_status(lambda status: status["now"] > asked["at"])
     await launch(house, "run-1", unit("pooled"), code=sha256(b"deployed").hex())
     text = (await trio.to_thread.run_sync(why)).output
     assert f"requested with code {before}\n" in text
@@ -185,10 +193,12 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
 
 async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(house):
     """People would be asked to approve work on data that was made anew since, until the intent expires."""
-    await make(house, await submit(house, step("plain/a")), b"1")
+    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"1")
     await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)
     for number in (2, 3):
-        await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
+        await materialize_output(
+            house, await submit_step(house, build_step_request("plain/a", run=f"a{number}")), b"%d" % number
+        )
         if number == 2:
             await launch(house, "tick-2", unit("pooled", "plain/a"), recurring=True)
     newest = (await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)).steps[0].intent
@@ -199,7 +209,7 @@ async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_t
 
 
 async def test_a_step_that_waits_by_itself_keeps_its_intent(house):
-    asked = await submit(house, step("pooled", run="running", context=CONTEXT, wait_s=0.3))
+    asked = await submit_step(house, build_step_request("pooled", run="running", context=CONTEXT, wait_s=0.3))
     launched = await launch(house, "held", unit("pooled"))
     assert launched.steps[0].intent == asked.intent
     assert await end(house, "held") == []
@@ -208,17 +218,21 @@ async def test_a_step_that_waits_by_itself_keeps_its_intent(house):
 
 async def test_what_would_make_the_same_is_told_apart(house):
     asked: list[str] = []
-    await make(house, await submit(house, step("plain/b")), b"b")
+    await materialize_output(house, await submit_step(house, build_step_request("plain/b")), b"b")
     for number in (1, 2):
-        await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
-        form = step("pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=0.3)
-        asked.append((await submit(house, form)).intent)
+        await materialize_output(
+            house, await submit_step(house, build_step_request("plain/a", run=f"a{number}")), b"%d" % number
+        )
+        form = build_step_request(
+            "pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=0.3
+        )
+        asked.append((await submit_step(house, form)).intent)
     rows = sorted(await waiting(house), key=lambda row: asked.index(row["intent"]))
     assert [row["assets"][0]["generations"] for row in rows] == [[1], [1]]
     # That both read the same version of plain/b tells nobody anything.
     read = [[(each["asset"], each["generation"]) for each in row["inputs_differ"]] for row in rows]
     assert read == [[(f"{NORTH}/plain/a", 1)], [(f"{NORTH}/plain/a", 2)]]
-    text = (await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))).output
+    text = (await trio.to_thread.run_sync(lambda: run_comity("waiting", "--home", house.home.path))).output
     for number in (1, 2):
         assert f"for care, in production, job job-{number}, run run-{number}, step pooled\n" in text
         assert (
@@ -227,20 +241,22 @@ async def test_what_would_make_the_same_is_told_apart(house):
 
 
 async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
-    async with pair(place) as houses:
+    async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         asked = await launch(north, "run-1", unit("pooled"), purpose="care")
         (row,) = await until_waiting(south, 1)
         assert [need["code"] for need in row["needs"]] == ["approval"]
-        open_ = await trio.to_thread.run_sync(partial(comity, "why", "run-1", "--home", south.home.path))
+        open_ = await trio.to_thread.run_sync(partial(run_comity, "why", "run-1", "--home", south.home.path))
         assert f"comity approve {asked.steps[0].intent}" in open_.output
         assert await end(north, "run-1") == [asked.steps[0].intent]
         assert await until_waiting(south, 0) == []
-        seen: Any = await south.ask(lambda client: client.get_intent(asked.steps[0].intent), "reader")
+        seen: Any = await south.call_api(lambda client: client.get_intent(asked.steps[0].intent), "reader")
         assert seen["standing"] == "withdrawn"
         # Nor does anybody tell them how to approve it.
         for house in (north, south):
-            said = await trio.to_thread.run_sync(partial(comity, "why", "run-1", "--home", house.home.path))
+            said = await trio.to_thread.run_sync(
+                partial(run_comity, "why", "run-1", "--home", house.home.path)
+            )
             assert ": withdrawn (the requesting organization withdrew the intent" in said.output
             assert "comity approve" not in said.output
             assert "comity waiting" not in said.output
@@ -249,29 +265,29 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
 
 
 async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path) -> None:
-    homes = found(place, (NORTH,))
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    homes = create_coalition(place, (NORTH,))
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         gone = (await launch(houses[NORTH], "run-1", unit("pooled"))).steps[0].intent
         await end(houses[NORTH], "run-1")
         await launch(houses[NORTH], "run-2", unit("plain/a", "patients"))
         kept = (await launch(houses[NORTH], "run-3", unit("pooled"))).steps[0].intent
         await launch(houses[NORTH], "run-4", unit("pooled"))
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         north = houses[NORTH]
         assert {row["intent"] for row in await waiting(north)} == {"", kept}
-        shown: Any = await north.ask(lambda client: client.get_intent(gone), "reader")
+        shown: Any = await north.call_api(lambda client: client.get_intent(gone), "reader")
         assert shown["standing"] == "withdrawn"
         stands = [(await standing(north, f"run-{number}")).standing for number in (1, 2, 3, 4)]
         assert stands == ["decided", "waits", "waits", "waits"]
-        assert sorted(await north.ask(NodeClient.list_held_runs)) == ["run-2", "run-3", "run-4"]
+        assert sorted(await north.call_api(NodeClient.list_held_runs)) == ["run-2", "run-3", "run-4"]
 
 
 @pytest.mark.quick
 async def test_waiting_selects_by_data_class_with_and_without_an_intent(house):
     async def assets_of(data_class):
         words = ("waiting", "--class", data_class, "--json", "--home", house.home.path)
-        rows = (await trio.to_thread.run_sync(comity, *words)).json
+        rows = (await trio.to_thread.run_sync(run_comity, *words)).json
         return [(row["assets"][0]["asset"].partition("/")[2], bool(row["intent"])) for row in rows]
 
     await launch(house, "run-1", unit("plain/a", "patients"))
@@ -291,19 +307,23 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
         f"{NORTH}/plain/a",
     )
     assert [need["code"] for need in row["needs"]] == ["input_without_lineage"]
-    said = await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))
+    said = await trio.to_thread.run_sync(lambda: run_comity("waiting", "--home", house.home.path))
     assert said.output.startswith("clinic-north.example/plain/a: unasked since ")
     assert "\n  run run-1, step plain/a\n" in said.output
-    told = await trio.to_thread.run_sync(lambda: comity("why", "run-1", "--home", house.home.path))
+    told = await trio.to_thread.run_sync(lambda: run_comity("why", "run-1", "--home", house.home.path))
     assert told.output.startswith(f"Run run-1: {NORTH}/plain/a is waiting, and votes cannot be requested")
     assert "node has no materialization record for clinic-north.example/patients" in told.output
     assert (await standing(house, "run-1")).standing == "waits"
-    await make(house, await submit(house, step("patients", purpose="survival_study", run="x")), b"p")
+    await materialize_output(
+        house,
+        await submit_step(house, build_step_request("patients", purpose="survival_study", run="x")),
+        b"p",
+    )
     assert (await standing(house, "run-1")).standing == "ready"
     again = await launch(house, "run-1", unit("plain/a", "patients"), wait_s=10.0)
     assert again.steps[0].outcome == "execute"
     assert await waiting(house) == []
-    assert await house.ask(NodeClient.list_held_runs) == []
+    assert await house.call_api(NodeClient.list_held_runs) == []
 
 
 @pytest.mark.quick
@@ -318,7 +338,7 @@ async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
 
 @pytest.mark.quick
 def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
-    core = still(World(), NORTH)
+    core = create_standalone_core(MemoryCoalition(), NORTH)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer"))])
 
@@ -338,8 +358,8 @@ def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
 @pytest.mark.quick
 def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
     """A ticket for one purpose would not cover the other steps."""
-    world = World()
-    core = still(world, NORTH)
+    world = MemoryCoalition()
+    core = create_standalone_core(world, NORTH)
     defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
     steps = [unit("plain/a"), dataclasses.replace(unit("plain/b"), purpose="care")]
     for asked, purpose in ((steps[:1], "survival_study"), (steps, "")):
@@ -352,7 +372,7 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
 
 @pytest.mark.quick
 def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
-    core, teller = still(World(), NORTH), IntentChangeDetector()
+    core, teller = create_standalone_core(MemoryCoalition(), NORTH), IntentChangeDetector()
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     cause = CodedReason("input_without_lineage", message="it is not here")
     update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer", causes=[cause]))])
@@ -372,7 +392,7 @@ def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
 
 @pytest.mark.quick
 def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -> None:
-    core, intent = still(World(), NORTH), bytes(32)
+    core, intent = create_standalone_core(MemoryCoalition(), NORTH), bytes(32)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     update_held_run(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
     for status, stands in (("expired", "unknown"), ("withdrawn", "withdrawn")):
@@ -385,19 +405,21 @@ def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -
 async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(house):
     intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
     words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
-    said = await trio.to_thread.run_sync(lambda: comity(*words))
+    said = await trio.to_thread.run_sync(lambda: run_comity(*words))
     assert "All members will be notified" in said.output
     stands = await standing(house, "run-1")
     assert stands.standing == "withdrawn"
     assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]
     for wrong, error in ((intent, NotPermittedError), ("ab" * 32, NotFoundError)):
         with pytest.raises(error):
-            await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalRequest(wrong)), "operator")
+            await house.call_api(
+                partial(NodeClient.withdraw_intent, form=WithdrawalRequest(wrong)), "operator"
+            )
 
 
 @pytest.mark.quick
 def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew() -> None:
-    core = still(World(), NORTH)
+    core = create_standalone_core(MemoryCoalition(), NORTH)
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
     service = SimpleNamespace(core=core, connected=frozenset, connected_nodes=frozenset, read_to_end={})

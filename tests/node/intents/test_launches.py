@@ -10,7 +10,15 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import CODE, equip, make, released, solo, step, submit
+from api_calls import (
+    CODE_DIGEST,
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
 from comity.node.client import (
     HeldRunStatus,
     InputSpec,
@@ -27,14 +35,14 @@ from comity.node.client import (
 )
 from comity.node.intents.runs import launches as module
 from comity.node.intents.runs.launches import RefusalBackoff
-from command_line import comity
-from houses import RunningHouse
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH
 
 
 @pytest.fixture
 async def house(place):
-    async with solo(place) as running:
+    async with run_solo_node(place) as running:
         yield running
 
 
@@ -45,16 +53,16 @@ def unit(output: str, *inputs: str) -> LaunchStepSpec:
 
 
 def launch(*steps: LaunchStepSpec, **changes: Any) -> LaunchRequest:
-    form = LaunchRequest("dagster", "run-1", "study", CODE, list(steps), wait_s=10.0)
+    form = LaunchRequest("dagster", "run-1", "study", CODE_DIGEST, list(steps), wait_s=10.0)
     return dataclasses.replace(form, **changes)
 
 
-async def ask(house: RunningHouse, form: LaunchRequest) -> LaunchResponse:
-    return await house.ask(lambda client: client.submit_launch(form))
+async def ask(house: InProcessNode, form: LaunchRequest) -> LaunchResponse:
+    return await house.call_api(lambda client: client.submit_launch(form))
 
 
-async def standings(house: RunningHouse, *runs: str) -> list[HeldRunStatus]:
-    return await house.ask(lambda client: client.get_run_statuses(RunStatusRequest(list(runs))))
+async def standings(house: InProcessNode, *runs: str) -> list[HeldRunStatus]:
+    return await house.call_api(lambda client: client.get_run_statuses(RunStatusRequest(list(runs))))
 
 
 def codes(answer: Any) -> list[str]:
@@ -68,11 +76,11 @@ async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
     assert [each.outcome for each in answer.steps] == ["execute", "execute", "ungoverned"]
     purposes = {"plain/a": "survival_study", "plain/b": "care"}
     for (name, purpose), asked in zip(purposes.items(), answer.steps, strict=False):
-        found = await submit(house, step(name, purpose=purpose))
+        found = await submit_step(house, build_step_request(name, purpose=purpose))
         assert (found.intent, found.permit) == (asked.intent, asked.permit)
         begin = StartRequest(found.intent, f"{NORTH}/{name}")
-        await house.ask(partial(NodeClient.start_output, form=begin))
-    intents = await house.ask(lambda client: client.list_intents(), "reader")
+        await house.call_api(partial(NodeClient.start_output, form=begin))
+    intents = await house.call_api(lambda client: client.list_intents(), "reader")
     assert len(intents) == 2
 
 
@@ -103,15 +111,17 @@ async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_
 @pytest.mark.slow
 async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place: Path) -> None:
     both = LaunchStepSpec("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
         assert (said.outcome, [need.code for need in said.waiting_reasons]) == ("defer", ["approval"])
-        again = await submit(house, step("plain/a", step="both", outputs=both.outputs, wait_s=0.5))
+        again = await submit_step(
+            house, build_step_request("plain/a", build_step_request="both", outputs=both.outputs, wait_s=0.5)
+        )
         assert (again.intent, again.outcome) == (said.intent, "defer")
 
 
 async def test_later_steps_are_explained_and_not_filed(house):
-    await released(house)
+    await materialize_released_asset(house)
     later = [unit("plain/later", "released"), unit("forbidden/later", "released"), unit("nobodys")]
     answer = await ask(house, launch(unit("plain/a"), later=later))
     assert [each.outcome for each in answer.later] == ["execute", "refuse", "ungoverned"]
@@ -149,7 +159,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
         again = await ask(house, launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True))
         assert again.steps[0].intent == first.steps[0].intent
         assert codes(again.steps[0]) == ["forbidden_class", "refused_before"]
-    intents = await house.ask(lambda client: client.list_intents(), "reader")
+    intents = await house.call_api(lambda client: client.list_intents(), "reader")
     assert len(intents) == 1
     # Somebody who starts it is heard, and so is what could not be refused for the same reason.
     by_hand = await ask(house, launch(unit("forbidden/x"), run="by-hand"))
@@ -160,7 +170,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
 
 @pytest.mark.slow
 async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
-    held = (await equip(house, subject="node/other")).id.hex()
+    held = (await publish_automation_credential(house, subject="node/other")).id.hex()
 
     async def tick(number: int) -> StepResponse:
         form = launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True, credential=held)
@@ -169,13 +179,13 @@ async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
     first = await tick(1)
     assert codes(first) == ["forbidden_class"]
     # Others go about their work: a credential, and a check that fails.
-    await equip(house, subject="node/third")
+    await publish_automation_credential(house, subject="node/third")
     made = await ask(house, launch(unit("plain/a")))
-    await make(house, made.steps[0], b"a")
+    await materialize_output(house, made.steps[0], b"a")
     failed = VerificationRequest("plain/a", "failed")
-    await house.ask(lambda client: client.publish_verification(failed), "operator")
+    await house.call_api(lambda client: client.publish_verification(failed), "operator")
     assert (await tick(2)).intent == first.intent
-    await trio.to_thread.run_sync(lambda: comity("credential", "revoke", held, "--home", house.home.path))
+    await trio.to_thread.run_sync(lambda: run_comity("credential", "revoke", held, "--home", house.home.path))
     again = await tick(3)
     assert again.intent != first.intent
     assert "credential_revoked" in codes(again)
@@ -186,7 +196,7 @@ async def test_what_is_permitted_is_asked_for_each_time(house):
     for number in range(3):
         answer = await ask(house, launch(unit("plain/a"), run=f"tick-{number}", recurring=True))
         assert answer.steps[0].outcome == "execute"
-        await make(house, answer.steps[0], str(number).encode())
+        await materialize_output(house, answer.steps[0], str(number).encode())
 
 
 def test_pauses_between_refusals_double_up_to_an_hour() -> None:

@@ -16,8 +16,8 @@ from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from nodes import still
-from world import FOUR, NORTH, SOUTH, START, Organization, World
+from memory_coalition import FOUR_MEMBERS, NORTH, SOUTH, START, MemoryCoalition, MemoryOrganization
+from virtual_time_nodes import create_standalone_core
 
 pytestmark = pytest.mark.slow
 
@@ -25,21 +25,21 @@ LATE = 253_402_300_799
 """The last second that a record can name."""
 
 
-def refusal(author: Organization, text: str, at: int = START) -> SignedRecord:
+def refusal(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
     digest = sha256(text.encode())
     body = Refusal(NO_SALT, digest, digest, START, digest, digest, (digest,))
     return author.node.create_record("refusal", body, at)
 
 
-def revocation(author: Organization, text: str, at: int = START) -> SignedRecord:
+def revocation(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason="mistaken")
     return author.owner.create_record("revocation", body, at, subject=(sha256(text.encode()),))
 
 
-def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
+def flooded() -> tuple[MemoryCoalition, CoalitionCore, list[SignedRecord]]:
     """Clinic North's node, which holds much of Clinic South, and three records of each kind of its own."""
-    world = World(FOUR)
-    core = still(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core = create_standalone_core(world, NORTH)
     own = [write(world[NORTH], f"own {n}") for n in range(3) for write in (refusal, revocation)]
     much = [
         write(world[SOUTH], str(n), LATE)

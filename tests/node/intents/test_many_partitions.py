@@ -18,17 +18,20 @@ from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, OutputPartition
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
-from nodes import still
-from stepping import defaults, step
-from world import INSTITUTE, World
+from core_steps import build_step_defaults, build_step_request
+from memory_coalition import INSTITUTE, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
 
 
 def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
     names, queries = [f"{number:03}" for number in range(500)], list[str]()
     outputs = [OutputSpec("plain/a", name, reversible=name != "007") for name in reversed(names)]
-    world = World()
+    world = MemoryCoalition()
     with closing(Store(tmp_path / "store.sqlite3")) as store:
-        core, given = still(world, INSTITUTE, cast("Any", store)), defaults(world, INSTITUTE)
+        core, given = (
+            create_standalone_core(world, INSTITUTE, cast("Any", store)),
+            build_step_defaults(world, INSTITUTE),
+        )
         asset = resolve_asset_id(core, "plain/a")
         with store.open_batch():
             for name in names[2:]:
@@ -37,10 +40,16 @@ def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
                 Head(core.coalition, build_head_name(asset, ALL_PREVIEWS), "001", 8, bytes(32))
             )
         store._reader.set_trace_callback(queries.append)
-        intent = decode_body(draft_intent(core, step("plain/a", outputs=outputs), given).intent, Intent)
+        intent = decode_body(
+            draft_intent(core, build_step_request("plain/a", outputs=outputs), given).intent, Intent
+        )
         assert 0 < len(queries) < 50
         with pytest.raises(RequestRefusedError, match="partition 'xxx"):
-            draft_intent(core, step("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]), given)
+            draft_intent(
+                core,
+                build_step_request("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]),
+                given,
+            )
     items = [OutputPartition(generation=1, partition="000"), OutputPartition(generation=9, partition="001")]
     items += [
         OutputPartition(generation=int(name) + 1, partition=name, previous=sha256(name.encode()))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import solo, step, submit
+from api_calls import build_step_request, run_solo_node, submit_step
 from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.record_limits import require_within_limits
@@ -17,8 +17,8 @@ from comity.node.messages.escaping import escape_invisible
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
-from command_line import comity
-from world import NORTH, World
+from command_line import run_comity
+from memory_coalition import NORTH, MemoryCoalition
 
 ASSET = "plain/Größe der Praxis"
 QUESTION = "How often do you eat fish?\nIn a usual week"
@@ -27,39 +27,39 @@ COLUMNS = [QUESTION, "количество", QUESTION * 20]
 
 @pytest.mark.slow
 async def test_names_go_into_records_and_come_back(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         outputs = [OutputSpec(ASSET, columns=COLUMNS, media_type="text/csv")]
-        answer = await submit(house, step(ASSET, outputs=outputs))
+        answer = await submit_step(house, build_step_request(ASSET, outputs=outputs))
         assert answer.outcome == "execute", answer
         (permitted,) = answer.outputs
         assert permitted.columns == COLUMNS
         assert permitted.asset.isascii()
         assert escape_invisible(permitted.asset).endswith(f"/{ASSET}")
-        begun = await house.ask(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
+        begun = await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
         digest = sha256(b"made").hex()
         made = MaterializationRequest(
             answer.intent, begun.start, ASSET, digest, 4, "text/csv", columns=COLUMNS
         )
-        recorded = (await house.ask(lambda client: client.record_materialization(made))).actuation
-        shown = await house.ask(methodcaller("record", recorded), "reader")
+        recorded = (await house.call_api(lambda client: client.record_materialization(made))).actuation
+        shown = await house.call_api(methodcaller("record", recorded), "reader")
         assert shown["body"]["content"]["columns"] == [name.replace("\n", "_x000A_") for name in COLUMNS]
 
         # With --json people's names are printed, too, and every command takes them.
-        show = partial(comity, "lineage", "show", ASSET, "--json", "--home", house.home.path)
+        show = partial(run_comity, "lineage", "show", ASSET, "--json", "--home", house.home.path)
         assert (await trio.to_thread.run_sync(show)).json["asset"] == f"{NORTH}/{ASSET}"
 
         # A reason may name the column, too. It is shortened.
-        again = await submit(house, step(ASSET, outputs=outputs, run="run-2"))
-        begun = await house.ask(lambda client: client.start_output(StartRequest(again.intent, ASSET)))
+        again = await submit_step(house, build_step_request(ASSET, outputs=outputs, run="run-2"))
+        begun = await house.call_api(lambda client: client.start_output(StartRequest(again.intent, ASSET)))
         why = [CodedReason("staged_column_not_permitted", {"column": COLUMNS[2]})]
         staged = DiscardRequest(again.intent, begun.start, ASSET, digest, 4, "text/csv", why)
-        said = (await house.ask(lambda client: client.record_discard(staged))).verification
-        (reason,) = (await house.ask(methodcaller("record", said), "reader"))["body"]["checks"]
+        said = (await house.call_api(lambda client: client.record_discard(staged))).verification
+        (reason,) = (await house.call_api(methodcaller("record", said), "reader"))["body"]["checks"]
         assert reason["parameters"]["column"] == COLUMNS[2].replace("\n", "_x000A_")[:255]
 
 
 def test_the_first_edition_has_shorter_names_and_says_so() -> None:
-    world = World()
+    world = MemoryCoalition()
     intent = decode_body(world[NORTH].intent("plain/a", columns=[QUESTION.replace("\n", " ") * 7]))
     require_within_limits(intent, Edition.SECOND)
     with pytest.raises(

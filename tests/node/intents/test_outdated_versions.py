@@ -18,11 +18,21 @@ from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.serialization.identifiers import sha256
+from lineage_scenarios import copy_execution_records, materialize_released_asset, obtain_permit
+from memory_coalition import (
+    COLUMNS,
+    FOUR_MEMBERS,
+    INSTITUTE,
+    NORTH,
+    START,
+    MemoryCoalition,
+    build_policy_body,
+    hash_body,
+    sign_with_own_salt,
+)
 from memory_network import MemoryNetwork
-from next_epochs import successor
-from nodes import RunningNode, TrioClock
-from stories import permit_of, released, share
-from world import COLUMNS, FOUR, INSTITUTE, NORTH, START, World, digest_of, policy_body, write_exact
+from next_epochs import build_next_epoch
+from virtual_time_nodes import TrioClock, VirtualTimeNode
 
 RELEASED = f"{NORTH}/released"
 
@@ -38,10 +48,10 @@ class Reader:
     """The node of a member that holds the lineage of a table which Clinic North has released."""
 
     def __init__(self, member: str) -> None:
-        self.world = World()
-        released(self.world, NORTH)
-        share(self.world, NORTH, INSTITUTE)
-        self.node = RunningNode(self.world[member], MemoryNetwork(Random(1)), TrioClock())
+        self.world = MemoryCoalition()
+        materialize_released_asset(self.world, NORTH)
+        copy_execution_records(self.world, NORTH, INSTITUTE)
+        self.node = VirtualTimeNode(self.world[member], MemoryNetwork(Random(1)), TrioClock())
         self.core = self.node.core
         self.defaults = StepDefaults("care", self.world[member].credentials["automation/main"][1].id)
         self.learn()
@@ -55,7 +65,7 @@ class Reader:
 
     def withhold(self, *columns: str) -> None:
         """All members sign a policy that makes these columns quasi-identifiers."""
-        body = policy_body()
+        body = build_policy_body()
         rules = [
             AssetRule(
                 rule.pattern,
@@ -68,11 +78,11 @@ class Reader:
             )
             for rule in body.assets
         ]
-        policy = policy_body(assets=tuple(rules))
+        policy = build_policy_body(assets=tuple(rules))
         author: SigningIdentity = self.world[NORTH].owner
-        record = write_exact(author, "policy", policy)
+        record = sign_with_own_salt(author, "policy", policy)
         self.core.admit_records([record])
-        epoch = successor(self.world, START - 1, policies=(digest_of(policy),))
+        epoch = build_next_epoch(self.world, START - 1, policies=(hash_body(policy),))
         self.core.accept_epoch(epoch)
         for organization in self.world.members.values():
             organization.holdings.admit([record])
@@ -93,7 +103,7 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
         reader.ask(reads())
     assert refused.to_json.code == "input_without_lineage"
     assert (f"Ask {NORTH}" in refused.to_json.hint) == (member != NORTH)
-    said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR))
+    said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR_MEMBERS))
     assert (said.outcome, said.causes[0].code) == ("defer", "input_without_lineage")
     (mark,) = build_why_response(reader.core, RELEASED)["marks"]
     assert (mark["kind"], mark["message"]) == ("epoch", refused.to_json.message)
@@ -111,8 +121,8 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
         inputs=(patients,),
         reversible=True,
     )
-    clinic.actuate(
-        permit_of(reader.world, clinic.intent(groups=(again,), purpose="survival_study", run="run-3"))
+    clinic.record_materialization(
+        obtain_permit(reader.world, clinic.intent(groups=(again,), purpose="survival_study", run="run-3"))
     )
     reader.learn()
     assert reader.ask(reads())

@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import equip, make, released, step, submit, submit_record
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.client import (
     MaterializationRequest,
@@ -33,8 +40,14 @@ from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.identifiers import sha256
-from houses import RunningHouse, found, hand_of, inhabited, street
-from world import NORTH, SOUTH
+from in_process_nodes import (
+    InProcessNode,
+    create_coalition,
+    create_signing_context,
+    open_node_group,
+    run_connected_nodes,
+)
+from memory_coalition import NORTH, SOUTH
 
 pytestmark = pytest.mark.slow_file
 
@@ -43,11 +56,11 @@ ASSET = f"{NORTH}/plain/a"
 
 
 @asynccontextmanager
-async def two(place: Path) -> AsyncGenerator[tuple[RunningHouse, RunningHouse]]:
+async def two(place: Path) -> AsyncGenerator[tuple[InProcessNode, InProcessNode]]:
     """A writer and a partner."""
-    async with inhabited(found(place, TWO)) as houses:
+    async with run_connected_nodes(create_coalition(place, TWO)) as houses:
         for house in houses.values():
-            await equip(house)
+            await publish_automation_credential(house)
         yield houses[NORTH], houses[SOUTH]
 
 
@@ -56,13 +69,15 @@ def in_partition(form: StepRequest, partition: str) -> StepRequest:
     return dataclasses.replace(form, outputs=[OutputSpec(output.asset, partition, media_type="text/csv")])
 
 
-async def make_partition(house: RunningHouse, partition: str, content: bytes) -> str:
-    answer = await submit(house, in_partition(step("plain/a", run=f"run-{partition}"), partition))
-    started = await house.ask(
+async def make_partition(house: InProcessNode, partition: str, content: bytes) -> str:
+    answer = await submit_step(
+        house, in_partition(build_step_request("plain/a", run=f"run-{partition}"), partition)
+    )
+    started = await house.call_api(
         lambda client: client.start_output(StartRequest(answer.intent, ASSET, partition))
     )
     form = actuation(answer.intent, started.start, content, partition)
-    return (await house.ask(lambda client: client.record_materialization(form))).sidecar
+    return (await house.call_api(lambda client: client.record_materialization(form))).sidecar
 
 
 def actuation(intent: str, start: str, content: bytes, partition: str = "") -> MaterializationRequest:
@@ -74,26 +89,30 @@ def reading(content: bytes, sidecar: str, partition: str = "") -> ReadRequest:
     return ReadRequest("", ASSET, sha256(content).hex(), len(content), sidecar=sidecar, partition=partition)
 
 
-async def read(house: RunningHouse, form: ReadRequest) -> ReadResponse:
-    return await house.ask(lambda client: client.verify_input(form))
+async def read(house: InProcessNode, form: ReadRequest) -> ReadResponse:
+    return await house.call_api(lambda client: client.verify_input(form))
 
 
-async def refused_start(house: RunningHouse, intent: str) -> str:
+async def refused_start(house: InProcessNode, intent: str) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.ask(lambda client: client.start_output(StartRequest(intent, ASSET)))
+        await house.call_api(lambda client: client.start_output(StartRequest(intent, ASSET)))
     return caught.value.code
 
 
-async def refused_actuation(house: RunningHouse, form: MaterializationRequest) -> str:
+async def refused_actuation(house: InProcessNode, form: MaterializationRequest) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.ask(lambda client: client.record_materialization(form))
+        await house.call_api(lambda client: client.record_materialization(form))
     return caught.value.code
 
 
-async def made_twice(north: RunningHouse) -> tuple[str, str]:
+async def made_twice(north: InProcessNode) -> tuple[str, str]:
     """Two generations of one asset, by two runs. Answers with the sidecars."""
-    first = await make(north, await submit(north, step("plain/a", run="run-1")), b"first")
-    second = await make(north, await submit(north, step("plain/a", run="run-2")), b"second")
+    first = await materialize_output(
+        north, await submit_step(north, build_step_request("plain/a", run="run-1")), b"first"
+    )
+    second = await materialize_output(
+        north, await submit_step(north, build_step_request("plain/a", run="run-2")), b"second"
+    )
     return first, second
 
 
@@ -102,19 +121,19 @@ async def made_twice(north: RunningHouse) -> tuple[str, str]:
 
 async def test_a_permit_for_a_second_run(place: Path) -> None:
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1"))
-        await make(north, first, b"first")
+        first = await submit_step(north, build_step_request("plain/a", run="run-1"))
+        await materialize_output(north, first, b"first")
         assert await refused_start(north, first.intent) == "permit_used"
         # The second run is given an intent of its own, for the next generation.
-        second = await submit(north, step("plain/a", run="run-2"))
+        second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
 
 
 async def test_a_start_for_a_second_actuation(place: Path) -> None:
     async with two(place) as (north, _):
-        answer = await submit(north, step("plain/a"))
-        started = await north.ask(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
-        await north.ask(
+        answer = await submit_step(north, build_step_request("plain/a"))
+        started = await north.call_api(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
+        await north.call_api(
             lambda client: client.record_materialization(actuation(answer.intent, started.start, b"one"))
         )
         again = actuation(answer.intent, started.start, b"other")
@@ -126,26 +145,29 @@ async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(pl
     """As a graph does that somebody else executes again from where it failed."""
     async with two(place) as (north, _):
         wide, narrow = [
-            await equip(north, subject=f"node/{name}", assets=(f"*/plain/{name}",)) for name in ("a", "b")
+            await publish_automation_credential(north, subject=f"node/{name}", assets=(f"*/plain/{name}",))
+            for name in ("a", "b")
         ]
-        begun = step("plain/a", run="run-1", credential=wide.id.hex())
-        first = await submit(north, begun)
-        await north.ask(lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1")))
+        begun = build_step_request("plain/a", run="run-1", credential=wide.id.hex())
+        first = await submit_step(north, begun)
+        await north.call_api(
+            lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
+        )
         again = dataclasses.replace(begun, run="run-2", resumes=["run-1"], goes_on=["run-1"])
-        assert (await submit(north, again)).intent == first.intent
-        other = await submit(north, dataclasses.replace(again, credential=narrow.id.hex()))
+        assert (await submit_step(north, again)).intent == first.intent
+        other = await submit_step(north, dataclasses.replace(again, credential=narrow.id.hex()))
         assert (other.outcome, other.intent != first.intent) == ("refuse", True)
-        other = await submit(north, dataclasses.replace(again, purpose="survival_study"))
+        other = await submit_step(north, dataclasses.replace(again, purpose="survival_study"))
         assert other.intent != first.intent
 
 
 async def test_an_attempt_number_is_used_once(place: Path) -> None:
     async with two(place) as (north, _):
-        answer = await submit(north, step("plain/a"))
-        shown = await north.ask(lambda client: client.get_intent(answer.intent), "reader")
+        answer = await submit_step(north, build_step_request("plain/a"))
+        shown = await north.call_api(lambda client: client.get_intent(answer.intent), "reader")
         form = StartRequest(answer.intent, ASSET)
         attempts = [
-            (await north.ask(lambda client: client.start_output(form))).attempt
+            (await north.call_api(lambda client: client.start_output(form))).attempt
             for _ in range(shown["body"]["attempts_max"])
         ]
         assert attempts == list(range(1, shown["body"]["attempts_max"] + 1))
@@ -154,14 +176,16 @@ async def test_an_attempt_number_is_used_once(place: Path) -> None:
 
 async def test_a_start_of_another_node_or_another_run(place: Path) -> None:
     async with two(place) as (north, south):
-        theirs = await submit(south, step("plain/a"))
-        foreign = await south.ask(
+        theirs = await submit_step(south, build_step_request("plain/a"))
+        foreign = await south.call_api(
             lambda client: client.start_output(StartRequest(theirs.intent, f"{SOUTH}/plain/a"))
         )
         # Of the same output: another run with other code.
-        other = await submit(north, step("plain/a", run="run-b", code=sha256(b"other").hex()))
-        of_other = await north.ask(lambda client: client.start_output(StartRequest(other.intent, ASSET)))
-        answer = await submit(north, step("plain/a"))
+        other = await submit_step(
+            north, build_step_request("plain/a", run="run-b", code=sha256(b"other").hex())
+        )
+        of_other = await north.call_api(lambda client: client.start_output(StartRequest(other.intent, ASSET)))
+        answer = await submit_step(north, build_step_request("plain/a"))
         for start in (foreign.start, of_other.start):
             form = actuation(answer.intent, start, b"a")
             assert await refused_actuation(north, form) == "start_unknown"
@@ -180,7 +204,7 @@ async def test_a_partners_older_genuine_version(place: Path) -> None:
         assert "generation 1" in said.causes[0].message
         assert "the step expected generation 2" in said.causes[0].message
         assert (await read(south, new)).admitted
-        answer = await submit(south, step("plain/from", ASSET))
+        answer = await submit_step(south, build_step_request("plain/from", ASSET))
         said = await read(south, dataclasses.replace(old, intent=answer.intent))
         assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
         assert (await read(south, dataclasses.replace(new, intent=answer.intent))).admitted
@@ -202,18 +226,20 @@ async def test_an_own_older_file_says_which_run_made_the_newer_one(place: Path) 
 
 async def test_a_partners_older_version_while_its_writer_is_down(place: Path) -> None:
     """Who has seen the newer one refuses the older. Who has not cannot know: it reads what is genuine."""
-    homes = found(place, TWO)
-    async with street() as here:
+    homes = create_coalition(place, TWO)
+    async with open_node_group() as here:
         north, south = [await here.start(homes[member]) for member in TWO]
         for house in (north, south):
-            await house.meets(len(TWO))
-            await equip(house)
-        first = await make(north, await submit(north, step("plain/a", run="run-1")), b"first")
-        permitted = await submit(north, step("plain/a", run="run-2"))
+            await house.wait_for_members(len(TWO))
+            await publish_automation_credential(house)
+        first = await materialize_output(
+            north, await submit_step(north, build_step_request("plain/a", run="run-1")), b"first"
+        )
+        permitted = await submit_step(north, build_step_request("plain/a", run="run-2"))
         # It is made while nobody else is there to hear of it.
-        await south.end()
-        second = await make(north, permitted, b"second")
-        await north.end()
+        await south.shut_down()
+        second = await materialize_output(north, permitted, b"second")
+        await north.shut_down()
         south = await here.start(homes[SOUTH])
         old, new = reading(b"first", first), reading(b"second", second)
         assert (await read(south, old)).admitted
@@ -235,8 +261,12 @@ async def test_a_genuine_file_of_another_partition(place: Path) -> None:
 async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
     """A sidecar of another asset or another run's version vouches for the bytes that it was made for alone."""
     async with two(place) as (north, south):
-        mine = await make(north, await submit(north, step("plain/a")), b"mine")
-        other = await make(north, await submit(north, step("plain/b", run="run-b")), b"other")
+        mine = await materialize_output(
+            north, await submit_step(north, build_step_request("plain/a")), b"mine"
+        )
+        other = await materialize_output(
+            north, await submit_step(north, build_step_request("plain/b", run="run-b")), b"other"
+        )
         # Bytes of a, with what vouches for b; and bytes of b under the name of a, with what vouches for b.
         assert (await read(south, reading(b"mine", other))).admitted  # a's own head vouches for it
         said = await read(south, reading(b"other", other))
@@ -248,14 +278,14 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 # What people sign
 
 
-async def with_person(north: RunningHouse, wish: CredentialOptions) -> SigningIdentity:
+async def with_person(north: InProcessNode, wish: CredentialOptions) -> SigningIdentity:
     path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = sign_credential(
-        hand_of(north.home), dataclasses.replace(wish, public=get_public_key_path(path))
+        create_signing_context(north.home), dataclasses.replace(wish, public=get_public_key_path(path))
     )
     await submit_record(north, credential)
-    return hand_of(north.home).load_holder_identity(path, credential)
+    return create_signing_context(north.home).load_holder_identity(path, credential)
 
 
 async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
@@ -268,7 +298,7 @@ async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
             return base64.b64encode(sign_launch_ticket(holder, words).to_bytes()).decode()
 
         async def run(name: str, output: str, ticket: str = signed("run-1", "plain/**")) -> StepResponse:
-            return await submit(north, step(output, run=name, ticket=ticket))
+            return await submit_step(north, build_step_request(output, run=name, ticket=ticket))
 
         first = await run("run-1", "plain/a")
         assert first.outcome == "execute"
@@ -292,7 +322,7 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
         text = base64.b64encode(ticket.to_bytes()).decode()
 
         async def run(name: str, output: str) -> StepResponse:
-            return await submit(north, step(output, run=name, ticket=text))
+            return await submit_step(north, build_step_request(output, run=name, ticket=text))
 
         first = await run("run-1", "plain/a")
         assert (first.outcome, (await run("run-1", "plain/b")).outcome) == ("execute", "execute")
@@ -303,22 +333,22 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
 
 async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1"))
-        started = await north.ask(
+        first = await submit_step(north, build_step_request("plain/a", run="run-1"))
+        started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
         )
         assert started.attempt == 1
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(
+            await north.call_api(
                 lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-2"))
             )
         assert caught.value.code == "permit_of_another_run"
         # Another run is given an intent of its own, and the same run goes on with its next attempt.
-        second = await submit(north, step("plain/a", run="run-2"))
+        second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
-        again = await submit(north, step("plain/a", run="run-1"))
+        again = await submit_step(north, build_step_request("plain/a", run="run-1"))
         assert again.intent == first.intent
-        started = await north.ask(
+        started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
         )
         assert started.attempt == 2
@@ -327,15 +357,15 @@ async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
 @pytest.mark.quick
 async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1"))
+        first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         # Something else that the other run asked for is no claim, and neither is saying that it resumes the first.
-        await submit(north, step("plain/b", run="run-2"))
+        await submit_step(north, build_step_request("plain/b", run="run-2"))
         for resumes in ([], ["run-1"]):
             taking = StartRequest(first.intent, ASSET, run="run-2", resumes=resumes)
             with pytest.raises(NotPermittedError) as caught:
-                await north.ask(partial(NodeClient.start_output, form=taking))
+                await north.call_api(partial(NodeClient.start_output, form=taking))
             assert caught.value.code == "permit_of_another_run"
-        started = await north.ask(
+        started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
         )
         assert started.attempt == 1
@@ -343,12 +373,14 @@ async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
 
 async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) -> None:
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1"))
-        second = await submit(north, step("plain/a", run="run-2"))
+        first = await submit_step(north, build_step_request("plain/a", run="run-1"))
+        second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert second.intent == first.intent
-        await north.ask(lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-2")))
+        await north.call_api(
+            lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-2"))
+        )
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(
+            await north.call_api(
                 lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
             )
         assert caught.value.code == "permit_of_another_run"
@@ -360,9 +392,13 @@ async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> 
     whole, used = sha256(b"all files").hex(), sha256(b"files that may run").hex()
     evidence = StepMeasurement("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1", code=whole, context=evidence))
-        second = await submit(north, step("plain/a", run="run-2", code=used, context=evidence))
-        other = await submit(north, step("plain/a", run="run-3", code=used))
+        first = await submit_step(
+            north, build_step_request("plain/a", run="run-1", code=whole, context=evidence)
+        )
+        second = await submit_step(
+            north, build_step_request("plain/a", run="run-2", code=used, context=evidence)
+        )
+        other = await submit_step(north, build_step_request("plain/a", run="run-3", code=used))
         assert (second.intent, other.intent != first.intent) == (first.intent, True)
 
 
@@ -371,8 +407,8 @@ async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> Non
     async with two(place) as (north, _):
 
         async def asked(run: str, configuration: bytes) -> str:
-            form = step("plain/a", run=run, configuration=configuration.hex())
-            return (await submit(north, form)).intent
+            form = build_step_request("plain/a", run=run, configuration=configuration.hex())
+            return (await submit_step(north, form)).intent
 
         first = await asked("run-1", sha256(b"a.csv"))
         assert await asked("run-2", sha256(b"b.csv")) != first
@@ -381,23 +417,23 @@ async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> Non
 
 async def test_only_the_run_that_takes_the_place_of_another_goes_on_for_it(place: Path) -> None:
     async with two(place) as (north, _):
-        first = await submit(north, step("plain/a", run="run-1"))
+        first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         child = compute_continuation_id("run-1")
-        form = dataclasses.replace(step("plain/a", run=child), continues="run-1")
-        assert (await submit(north, form)).intent == first.intent
-        other = dataclasses.replace(step("plain/b", run=child), continues="run-1")
-        made = await submit(north, other)
-        body = (await north.ask(lambda client: client.get_intent(made.intent), "reader"))["body"]
+        form = dataclasses.replace(build_step_request("plain/a", run=child), continues="run-1")
+        assert (await submit_step(north, form)).intent == first.intent
+        other = dataclasses.replace(build_step_request("plain/b", run=child), continues="run-1")
+        made = await submit_step(north, other)
+        body = (await north.call_api(lambda client: client.get_intent(made.intent), "reader"))["body"]
         assert body["run"]["run"] == "run-1"
         for run in ("run-2", "run-1"):
             with pytest.raises(NodeError) as caught:
-                await submit(north, dataclasses.replace(form, run=run))
+                await submit_step(north, dataclasses.replace(form, run=run))
             assert caught.value.code == "form_invalid"
 
 
 async def test_an_approval_of_another_intent(place: Path) -> None:
     async with two(place) as (north, south):
-        await released(north)
+        await materialize_released_asset(north)
         wish = CredentialOptions(
             "operator/dpo",
             "person",
@@ -408,15 +444,17 @@ async def test_an_approval_of_another_intent(place: Path) -> None:
         officer = await with_person(south, wish)
 
         async def waits(run: str) -> StepResponse:
-            form = step("pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=0.5)
-            return await submit(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
+            form = build_step_request(
+                "pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=0.5
+            )
+            return await submit_step(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
 
         shown, other = await waits("run-1"), await waits("run-2")
         assert (shown.outcome, other.outcome) == ("defer", "defer")
         digest = bytes.fromhex(
-            (await north.ask(lambda client: client.get_record(shown.intent), "reader"))["header"]["body"][
-                "digest"
-            ]
+            (await north.call_api(lambda client: client.get_record(shown.intent), "reader"))["header"][
+                "body"
+            ]["digest"]
         )
         # It names the other intent, and was shown the first one.
         body = Observation(salt=NO_SALT, claim="approval", shown=digest)
@@ -424,13 +462,13 @@ async def test_an_approval_of_another_intent(place: Path) -> None:
             "observation", body, now(), subject=(bytes.fromhex(other.intent),), outcome="approved"
         )
         await submit_record(north, replayed)
-        said = await north.ask(lambda client: client.get_step(other.intent, 2.0))
+        said = await north.call_api(lambda client: client.get_step(other.intent, 2.0))
         assert said.outcome == "defer"
         genuine = officer.create_record(
             "observation", body, now(), subject=(bytes.fromhex(shown.intent),), outcome="approved"
         )
         await submit_record(north, genuine)
-        decided = await north.ask(lambda client: client.get_step(shown.intent, 10.0))
+        decided = await north.call_api(lambda client: client.get_step(shown.intent, 10.0))
         assert decided.outcome == "execute"
-        said = await north.ask(lambda client: client.get_step(other.intent, 1.0))
+        said = await north.call_api(lambda client: client.get_step(other.intent, 1.0))
         assert said.outcome == "defer"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import equip, solo, step, submit
+from api_calls import build_step_request, publish_automation_credential, run_solo_node, submit_step
 from comity.attestation.bundles.engine_ids import compute_engine_id, compute_vectors_digest
 from comity.node.client import (
     InvalidRequestError,
@@ -31,34 +31,34 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
-from houses import RunningHouse, found, inhabited
-from world import NORTH
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from memory_coalition import NORTH
 
 DAYS = ["2026-01-01", "2026-01-02", "2026-01-03", "2026-01-04"]
 
 
-async def asked(house: RunningHouse, days: Sequence[str] = DAYS) -> StepResponse:
+async def asked(house: InProcessNode, days: Sequence[str] = DAYS) -> StepResponse:
     outputs = [OutputSpec("plain/a", partition=day, media_type="text/csv") for day in days]
-    answer = await submit(house, step("plain/a", outputs=outputs))
+    answer = await submit_step(house, build_step_request("plain/a", outputs=outputs))
     assert answer.outcome == "execute", answer
     return answer
 
 
 async def start(
-    house: RunningHouse, answer: StepResponse, first: str, *also: str, goes_on: bool = False
+    house: InProcessNode, answer: StepResponse, first: str, *also: str, goes_on: bool = False
 ) -> StartResponse:
     form = StartRequest(answer.intent, "plain/a", first, also=list(also), goes_on=goes_on)
-    return await house.ask(lambda client: client.start_output(form))
+    return await house.call_api(lambda client: client.start_output(form))
 
 
 async def test_partitions_begin_together(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, *DAYS)
         starts = [begun, *begun.also]
         assert [each.attempt for each in starts] == [1] * len(DAYS)
         (said,) = {each.start for each in starts}
-        shown = await house.ask(methodcaller("record", said), "reader")
+        shown = await house.call_api(methodcaller("record", said), "reader")
         assert (shown["kind"], shown["body"]["partition"], shown["body"]["last"]) == (
             "start",
             DAYS[0],
@@ -81,21 +81,21 @@ async def test_members_of_the_first_edition_get_a_start_for_each_partition(
     old, vectors = compute_engine_id(Edition.FIRST), compute_vectors_digest(Edition.FIRST)
     monkeypatch.setattr(epoch_signing, "compute_engine_id", lambda _: old)
     monkeypatch.setattr(epoch_signing, "compute_vectors_digest", lambda _: vectors)
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         begun = await start(house, await asked(house), *DAYS)
         assert len({each.start for each in (begun, *begun.also)}) == len(DAYS)
 
 
 @pytest.mark.slow
 async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer = await asked(house)
         third = await start(house, answer, DAYS[2])
         digest = sha256(b"made").hex()
         made = MaterializationRequest(
             answer.intent, third.start, "plain/a", digest, 4, "text/csv", partition=DAYS[2]
         )
-        await house.ask(lambda client: client.record_materialization(made))
+        await house.call_api(lambda client: client.record_materialization(made))
         begun = await start(house, answer, *DAYS)
         assert [each.attempt for each in (begun, *begun.also)] == [1, 1]
         with pytest.raises(NotPermittedError) as caught:
@@ -105,7 +105,7 @@ async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -
 
 
 async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, DAYS[0], "2027-01-01", DAYS[1])
         assert begun.also == []
@@ -114,7 +114,7 @@ async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
 
 
 async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(place: Path) -> None:
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, *DAYS)
         forms = [
@@ -123,14 +123,14 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             )
             for day, each in zip(DAYS, (begun, *begun.also), strict=True)
         ]
-        made = await house.ask(
+        made = await house.call_api(
             lambda client: client.record_materialization(
                 replace(forms[0], also=[forms[1], forms[1], forms[2]])
             )
         )
         assert len(made.also) == 1
         for form, actuation in zip(forms, (made, *made.also), strict=False):
-            shown = await house.ask(methodcaller("record", actuation.actuation), "reader")
+            shown = await house.call_api(methodcaller("record", actuation.actuation), "reader")
             assert (shown["body"]["partition"], shown["body"]["content"]["digest"]) == (
                 form.partition,
                 form.digest,
@@ -138,18 +138,20 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             # The sidecar of a version is whole, and the same as for anybody who asks later.
             read = ReadRequest("", "plain/a", form.digest, 4, form.partition)
             assert (
-                await house.ask(lambda client, read=read: client.verify_input(read))
+                await house.call_api(lambda client, read=read: client.verify_input(read))
             ).sidecar == actuation.sidecar
         with pytest.raises(NotPermittedError) as caught:
-            await house.ask(lambda client: client.record_materialization(replace(forms[1], also=forms[2:])))
+            await house.call_api(
+                lambda client: client.record_materialization(replace(forms[1], also=forms[2:]))
+            )
         assert caught.value.code == "permit_used"
-        rest = await house.ask(
+        rest = await house.call_api(
             lambda client: client.record_materialization(replace(forms[2], also=forms[3:]))
         )
         assert len(rest.also) == 1
         many = replace(forms[0], also=forms[:1] * (ADDITIONAL_PARTITIONS_MAX + 1))
         with pytest.raises(InvalidRequestError, match=f"at most {ADDITIONAL_PARTITIONS_MAX}"):
-            await house.ask(lambda client: client.record_materialization(many))
+            await house.call_api(lambda client: client.record_materialization(many))
 
 
 @pytest.mark.slow
@@ -160,19 +162,19 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
         records = decode_sidecar(b64decode(sidecar)).records
         return "intent" in {decode_record(each).header.kind for each in records}
 
-    homes = found(place, (NORTH,))
+    homes = create_coalition(place, (NORTH,))
     days = [f"day-{number:02}" for number in range(INTENT_REPEAT_INTERVAL + 1)]
     digest = sha256(b"made").hex()
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         house = houses[NORTH]
-        await equip(house)
+        await publish_automation_credential(house)
         answer = await asked(house, days)
         begun = await start(house, answer, *days)
         forms = [
             MaterializationRequest(answer.intent, each.start, "plain/a", digest, 4, "text/csv", day)
             for day, each in zip(days, (begun, *begun.also), strict=True)
         ]
-        made = await house.ask(
+        made = await house.call_api(
             lambda client: client.record_materialization(replace(forms[0], also=forms[1:]))
         )
         sidecars = [each.sidecar for each in (made, *made.also)]
@@ -182,11 +184,11 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
         ]
         # A copy for partners has all that vouches for it.
         release = ReleaseRequest(made.also[0].actuation, ALL_MEMBERS, copying=True)
-        assert has_intent((await house.ask(lambda client: client.check_release(release))).sidecar)
+        assert has_intent((await house.call_api(lambda client: client.check_release(release))).sidecar)
     homes[NORTH].store.unlink()
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         for day, sidecar in zip(days, sidecars, strict=True):
             read = ReadRequest("", "plain/a", digest, 4, day, sidecar=sidecar)
-            assert (await houses[NORTH].ask(lambda client, read=read: client.verify_input(read))).admitted, (
-                day
-            )
+            assert (
+                await houses[NORTH].call_api(lambda client, read=read: client.verify_input(read))
+            ).admitted, day

@@ -25,26 +25,26 @@ from comity.node.node_dir.keystore import create_key, load_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.queries import Store
 from comity.protocol.errors import ConfigError, StoreError
-from command_line import comity
-from houses import found, short_folder
-from older_stores import sql
-from world import NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import create_coalition, create_short_temp_dir
+from memory_coalition import NORTH, SOUTH
+from older_stores import execute_sql
 
 
 @pytest.fixture(scope="module")
 def made() -> Iterator[tuple[NodeDirectory, Path]]:
     """A home, and a backup of it."""
-    with short_folder() as place:
-        home = found(place, (NORTH, SOUTH))[NORTH]
+    with create_short_temp_dir() as place:
+        home = create_coalition(place, (NORTH, SOUTH))[NORTH]
         Store(home.store).close()
-        comity("observe", "start", "released", "--home", home.path)
-        comity("node", "backup", place / "b.backup", "--home", home.path)
+        run_comity("observe", "start", "released", "--home", home.path)
+        run_comity("node", "backup", place / "b.backup", "--home", home.path)
         yield home, place / "b.backup"
 
 
 def restored(file: Path, place: Path, home: NodeDirectory, status: int = 0) -> Any:
     key = home.get_key_path("organization")
-    return comity(
+    return run_comity(
         "node", "restore", file, place / "new", "--organization-key", key, "--json", status=status
     ).json
 
@@ -54,7 +54,7 @@ def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], 
     home, file = made
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     restored(file, place, home)
-    comity("config", "check", "--home", place / "new")
+    run_comity("config", "check", "--home", place / "new")
     assert (
         NodeDirectory(place / "new").get_key_path("node").read_bytes()
         != home.get_key_path("node").read_bytes()
@@ -164,13 +164,13 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
 
 
 def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) -> None:
-    home = found(place, (NORTH, SOUTH))[NORTH]
+    home = create_coalition(place, (NORTH, SOUTH))[NORTH]
     kept = replace(read_config(home.config), store=place / "disk/store")
     write_config(home.config, kept, replace=True)
     Store(kept.store).close()
     backups.write_backup(home, place / "b")
     # The first call lacks the key, and must not stand in the way of the second.
-    comity("node", "restore", place / "b", place / "new", status=2)
+    run_comity("node", "restore", place / "b", place / "new", status=2)
     restored(place / "b", place, home)
     assert copied_at(NodeDirectory(place / "new"))
 
@@ -238,7 +238,7 @@ def test_an_own_empty_folder_is_filled_without_writing_beside_it(
     restored(file, place, home)
     assert place.stat().st_mtime == 0
     assert [path.name for path in (place / "new").glob(".*")] == [".gitignore"]
-    comity("config", "check", "--home", place / "new")
+    run_comity("config", "check", "--home", place / "new")
 
 
 def copied_at(home: NodeDirectory) -> int:
@@ -275,7 +275,9 @@ def test_a_store_that_other_programs_write_to_is_copied_whole(
         writer.execute("ROLLBACK")
         writer.close()
     backups.unpack_backup(place / "b", prepared(place / "new"))
-    assert sql(place / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [(0,)]
+    assert execute_sql(place / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [
+        (0,)
+    ]
 
 
 def prepared(path: Path) -> NodeDirectory:
@@ -298,7 +300,7 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[NodeDirectory, Path],
     home = NodeDirectory(place / "home")
     shutil.copytree(made[0].path, home.path)
     write_config(home.config, replace(read_config(home.config), notify_secret_file="gone"), replace=True)
-    said = comity("node", "backup", place / "b", "--home", home.path, status=2).errors
+    said = run_comity("node", "backup", place / "b", "--home", home.path, status=2).errors
     assert f"{home.path / 'gone'} could not be read: No such file" in said
     assert not (place / "b").exists()
     new = prepared(place / "new")
@@ -310,7 +312,7 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[NodeDirectory, Path],
 @pytest.mark.slow
 def test_a_backup_has_the_requests_of_agents(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
-    sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
+    execute_sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
     backups.write_backup(home, place / "b")
     restored(place / "b", place, home)
-    assert sql(NodeDirectory(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]
+    assert execute_sql(NodeDirectory(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]

@@ -11,8 +11,8 @@ import pytest
 from comity.node.maintenance.config_check import check_node_directory
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
-from command_line import Said, comity
-from houses import short_folder
+from command_line import CommandResult, run_comity
+from in_process_nodes import create_short_temp_dir
 
 NORTH, SOUTH = "clinic-north.example", "clinic-south.example"
 NODE = f"spiffe://{SOUTH}/node/n1"
@@ -21,38 +21,38 @@ NODE = f"spiffe://{SOUTH}/node/n1"
 @pytest.fixture(scope="module")
 def founded() -> Iterator[Path]:
     """Two members' homes and the site's files; nothing runs."""
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         homes = {name: place / name for name in ("north", "south")}
         for port, (name, home) in enumerate(homes.items(), start=4101):
-            comity(
+            run_comity(
                 "node", "init", "--member", f"clinic-{name}.example", "--listen", f"127.0.0.1:{port}", home
             )
-        comity("policy", "template", place / "site")
+        run_comity("policy", "template", place / "site")
         draft(place, place / "coalition.toml")
-        comity("coalition", "sign", place / "coalition.toml", "--home", homes["south"])
-        comity("coalition", "join", place / "coalition.toml", "--home", homes["north"])
+        run_comity("coalition", "sign", place / "coalition.toml", "--home", homes["south"])
+        run_comity("coalition", "join", place / "coalition.toml", "--home", homes["north"])
         yield place
 
 
 @pytest.fixture
 def place(founded: Path) -> Iterator[Path]:
     """A copy of it to spoil."""
-    with short_folder() as folder:
+    with create_short_temp_dir() as folder:
         yield shutil.copytree(founded, folder / "x")
 
 
-def draft(place: Path, out: Path, *more: str, status: int = 0) -> Said:
+def draft(place: Path, out: Path, *more: str, status: int = 0) -> CommandResult:
     site = place / "site"
     cards = [word for name in ("north", "south") for word in ("--card", place / name / "card.toml")]
-    return comity(
+    return run_comity(
         *("coalition", "new", "--home", place / "north", "--name", "study", *cards, "--out", out),
         *("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", *more),
         status=status,
     )
 
 
-def check(place: Path, status: int = 2) -> Said:
-    return comity("config", "check", "--home", place / "north", status=status)
+def check(place: Path, status: int = 2) -> CommandResult:
+    return run_comity("config", "check", "--home", place / "north", status=status)
 
 
 def spoil(file: Path, old: str, new: str) -> int:
@@ -227,7 +227,7 @@ def test_what_no_other_file_names_is_warned_of(
     said = check(place, 0).output
     assert said.startswith(f"warning: {file}:{line}: {key}: ")
     assert problem in said
-    (warning,) = comity("config", "check", "--home", place / "north", "--json").json["warnings"]
+    (warning,) = run_comity("config", "check", "--home", place / "north", "--json").json["warnings"]
     assert problem in warning
 
 
@@ -258,7 +258,7 @@ def test_a_name_in_a_policy_or_taxonomy_that_names_nothing(
     said = draft(place, place / "next.toml").output
     assert (wanted in said, problem in said) == (True, True), said
     policy, taxonomy = place / "site/policy.toml", place / "site/taxonomy.toml"
-    linted = comity("policy", "lint", policy, "--taxonomy", taxonomy, "--strict", status=None)
+    linted = run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--strict", status=None)
     assert (wanted in linted.output, linted.status) == ((name, old, new, key, problem) in LINTED,) * 2
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import equip, released, submit_record
-from audited import run
+from api_calls import materialize_released_asset, publish_automation_credential, submit_record
+from audit_scenario import run_cli
 from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
 from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns
@@ -33,18 +33,18 @@ from comity.node.signing.credentials import sign_revocation
 from comity.node.signing.owner_records import sign_owner_policy
 from comity.node.store.queries import Store
 from comity.protocol.decision_inputs.editions import Edition
-from command_line import comity, problem_of
-from houses import found, hand_of, inhabited, make_member
+from command_line import find_usage_error, run_comity
+from in_process_nodes import create_coalition, create_member, create_signing_context, run_connected_nodes
 from manual_clock import ManualClock
-from older_stores import sql
-from world import NORTH, SOUTH, policy_body
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from older_stores import execute_sql
 
 SOLO = (NORTH,)
 
 
 @pytest.fixture
 def home(place: Path) -> NodeDirectory:
-    return found(place, SOLO)[NORTH]
+    return create_coalition(place, SOLO)[NORTH]
 
 
 def looked(home: NodeDirectory, *, later: int = 0, **environment: str) -> list[DoctorFinding]:
@@ -99,7 +99,7 @@ def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
     with_store.put(read_coalition_file(home.coalition).epochs, durable=True)
     with_store.close()
     everything = {p: (p.read_bytes(), p.stat().st_mtime_ns) for p in home.path.rglob("*") if p.is_file()}
-    comity("node", "doctor", "--home", home.path)
+    run_comity("node", "doctor", "--home", home.path)
     assert {
         p: (p.read_bytes(), p.stat().st_mtime_ns) for p in home.path.rglob("*") if p.is_file()
     } == everything
@@ -146,11 +146,11 @@ def test_a_home_that_is_not_there(place: Path) -> None:
     assert the(findings, "home").command.startswith("comity node init")
     assert "specify it with --home" in the(findings, "home").sentence
     assert {finding.verdict for finding in findings if finding.check != "home"} == {"not tried"}
-    assert comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("ERROR")
+    assert run_comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("ERROR")
 
 
 def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
-    findings = looked(make_member(place, NORTH))
+    findings = looked(create_member(place, NORTH))
     assert the(findings, "coalition").verdict == "wrong"
     assert the(findings, "coalition").command.startswith("comity coalition join")
     assert the(findings, "certificate").verdict == "not tried"
@@ -163,13 +163,13 @@ def without_certificate(home: NodeDirectory) -> None:
 
 
 def with_foreign_card(home: NodeDirectory) -> None:
-    other = make_member(home.path.parent, SOUTH)
+    other = create_member(home.path.parent, SOUTH)
     shutil.copy(other.card, home.card)
 
 
 def with_foreign_key(name: str) -> Callable[[NodeDirectory], None]:
     def plant(home: NodeDirectory) -> None:
-        other = make_member(home.path.parent, SOUTH)
+        other = create_member(home.path.parent, SOUTH)
         for path in home.keys.glob(f"{name}.*"):
             shutil.copy(other.keys / path.name, path)
 
@@ -183,7 +183,7 @@ def with_store(home: NodeDirectory, data: bytes, mode: int = 0o600) -> None:
 
 def with_schema(home: NodeDirectory, schema: str) -> None:
     Store(home.store).close()
-    sql(home.store, "UPDATE facts SET value = ? WHERE name = 'schema'", schema)
+    execute_sql(home.store, "UPDATE facts SET value = ? WHERE name = 'schema'", schema)
 
 
 def with_a_damaged_page(home: NodeDirectory) -> None:
@@ -194,7 +194,7 @@ def with_a_damaged_page(home: NodeDirectory) -> None:
 
 
 def with_another_database(home: NodeDirectory) -> None:
-    sql(home.store, "CREATE TABLE other (x)")
+    execute_sql(home.store, "CREATE TABLE other (x)")
     home.store.chmod(0o600)
 
 
@@ -267,12 +267,12 @@ def test_a_planted_fault_is_found(
     (finding,) = [each for each in of(findings, check) if each.verdict == "wrong"]
     assert sentence in finding.sentence
     assert finding.command.startswith(command)
-    said = comity("node", "doctor", "--home", home.path, "--json", status=1).json
+    said = run_comity("node", "doctor", "--home", home.path, "--json", status=1).json
     assert said["sound"] is False
     assert [each["check"] for each in said["checks"] if each["verdict"] == "wrong"].count(check) == 1
     for other in findings:
         if other.command.startswith("comity "):
-            assert problem_of(other.command) == ""
+            assert find_usage_error(other.command) == ""
 
 
 def test_a_member_that_left_is_told(home: NodeDirectory) -> None:
@@ -382,8 +382,8 @@ def test_a_secret_without_which_the_node_does_not_start(home: NodeDirectory, set
 
 @pytest.mark.slow
 def test_policies_that_name_nobody(place: Path) -> None:
-    policy = policy_body(observers=("nobody.example",))
-    home = found(place, SOLO, policy=policy)[NORTH]
+    policy = build_policy_body(observers=("nobody.example",))
+    home = create_coalition(place, SOLO, policy=policy)[NORTH]
     finding = the(looked(home), "policies")
     assert finding.verdict == "warning"
     assert "main: the observer nobody.example is not a member" in finding.sentence
@@ -409,7 +409,7 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: NodeDirectory) -> N
     store.put(read_coalition_file(home.coalition).epochs, durable=True)
     store.close()
     assert the(looked(home), "epoch").sentence == "The coalition file and the store are both at epoch 0."
-    sql(home.store, "UPDATE records SET number = 3 WHERE kind = 'epoch'")
+    execute_sql(home.store, "UPDATE records SET number = 3 WHERE kind = 'epoch'")
     finding = the(looked(home), "epoch")
     assert (finding.verdict, finding.sentence[:24]) == ("warning", "The node is at epoch 3, ")
 
@@ -514,12 +514,12 @@ def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDire
 
 @pytest.mark.slow
 async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH))) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         house = houses[NORTH]
-        await equip(house, days=60)
-        await released(house)
+        await publish_automation_credential(house, days=60)
+        await materialize_released_asset(house)
         before = contents(house.home.path)
-        report = (await run(house, "node", "doctor", "--json")).json
+        report = (await run_cli(house, "node", "doctor", "--json")).json
         assert contents(house.home.path) == before
         by_check = {each["check"]: each for each in report["checks"]}
         assert "No member has declined to vote" in by_check["clock"]["sentence"]
@@ -536,8 +536,8 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
         ):
             assert by_check[check]["verdict"] == "ok", by_check[check]
         assert by_check["peer"]["about"] == SOUTH
-        await houses[SOUTH].end()
-        await house.until(lambda status: status["reachable"] == 1)
+        await houses[SOUTH].shut_down()
+        await house.wait_for_status(lambda status: status["reachable"] == 1)
         findings = await trio.to_thread.run_sync(lambda: looked(house.home))
         assert (the(findings, "peer").verdict, the(findings, "quorum").verdict) == ("warning", "wrong")
         assert "makes only outbound connections" in the(findings, "peer").sentence
@@ -545,21 +545,23 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
 
 @pytest.mark.slow
 async def test_credentials_that_are_missing_and_consents_that_name_nothing(place: Path) -> None:
-    async with inhabited(found(place, SOLO)) as houses:
+    async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         house = houses[NORTH]
         none = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert none.verdict == "warning"
         assert none.sentence.startswith("There is no active automation credential")
-        await equip(house, days=90)
+        await publish_automation_credential(house, days=90)
         renewed = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert renewed.verdict == "ok"
         # The preview of a pull request is made to end.
-        await run(house, "preview", "start", "pr-11", "--class", "data-steward")
+        await run_cli(house, "preview", "start", "pr-11", "--class", "data-steward")
         assert (await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))).verdict == "ok"
-        author = hand_of(house.home).load_organization_identity(None, bytes.fromhex(house.ready.coalition))
+        author = create_signing_context(house.home).load_organization_identity(
+            None, bytes.fromhex(house.ready.coalition)
+        )
         record = sign_owner_policy(author, ["helth=live", "released=standing:3"], None)
         await submit_record(house, record)
-        listed = await house.ask(NodeClient.list_owner_policies, "reader")
+        listed = await house.call_api(NodeClient.list_owner_policies, "reader")
         assert [row["member"] for row in listed] == [NORTH]
         said = await trio.to_thread.run_sync(lambda: of(looked(house.home), "owner_policy"))
         assert [finding.verdict for finding in said] == ["warning"]
@@ -567,7 +569,7 @@ async def test_credentials_that_are_missing_and_consents_that_name_nothing(place
 
 
 async def test_a_credential_for_a_preview_stands_for_none_of_production(place: Path) -> None:
-    async with inhabited(found(place, SOLO)) as houses:
+    async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         house = houses[NORTH]
 
         async def said() -> list[str]:
@@ -575,13 +577,13 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
             return [finding.sentence for finding in findings]
 
         # Whoever has only previews works in them.
-        await equip(house, days=90, realms=("preview/pr-12",))
+        await publish_automation_credential(house, days=90, realms=("preview/pr-12",))
         assert "Active credentials: 1." in (await said())[0]
-        production = await equip(house, days=5)
-        await equip(house, days=90, realms=("preview/pr-12",))
+        production = await publish_automation_credential(house, days=5)
+        await publish_automation_credential(house, days=90, realms=("preview/pr-12",))
         assert "Active credentials: 2." in (await said())[0]
         revocation = await trio.to_thread.run_sync(
-            lambda: sign_revocation(hand_of(house.home), production.id.hex(), "rotated")
+            lambda: sign_revocation(create_signing_context(house.home), production.id.hex(), "rotated")
         )
         await submit_record(house, revocation)
         (missing,) = await said()
@@ -589,7 +591,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
 
 
 async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
-    async with inhabited(found(place, SOLO)) as houses:
+    async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         home = houses[NORTH].home
         home.get_token_path("reader").write_text("x" * 43 + "\n")
         finding = await trio.to_thread.run_sync(lambda: the(looked(home), "node"))
@@ -598,12 +600,12 @@ async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
 
 async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None:
     """The node that runs would not know them."""
-    async with inhabited(found(place, SOLO)) as houses:
+    async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         home = houses[NORTH].home
         home.get_token_path("reader").unlink()
         home.process_lock.touch(0o600)
         before = contents(home.path)
-        errors = (await run(houses[NORTH], "node", "start", status=2)).errors
+        errors = (await run_cli(houses[NORTH], "node", "start", status=2)).errors
         assert "Restart the node" in errors
         assert f"To stop the node: `kill {os.getpid()}`, or `systemctl stop" in errors
         assert contents(home.path) == before
@@ -612,7 +614,7 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
 def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeypatch) -> None:
     monkeypatch.chdir(place)
     home = NodeDirectory(place / "node")
-    comity("init", NORTH, "--home", home.path, "--listen", "127.0.0.1:0")
+    run_comity("init", NORTH, "--home", home.path, "--listen", "127.0.0.1:0")
     assert the(looked(home), "policies").verdict == "ok"
     with (place / "comity/policy.cedar").open("a") as rules:
         rules.write('@id("more") permit(principal, action == Action::"include", resource is Column);\n')

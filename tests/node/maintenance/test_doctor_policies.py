@@ -14,8 +14,8 @@ from comity.node.clock import SystemClock
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.maintenance import doctor_node
 from comity.node.maintenance.doctor_findings import DoctorContext
-from houses import found
-from world import NORTH, SOUTH
+from in_process_nodes import create_coalition
+from memory_coalition import NORTH, SOUTH
 
 
 def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -24,7 +24,7 @@ def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pyt
     )
     node = SimpleNamespace(try_decisions=lambda _: answer, within=lambda _: node)
     monkeypatch.setattr(NodeClient, "from_directory", lambda *_: node)
-    home = found(place, SOLO)[NORTH]
+    home = create_coalition(place, SOLO)[NORTH]
     told = DoctorContext(
         home, SystemClock(), {}, file=read_coalition_file(home.coalition), responses={"status": {}}
     )

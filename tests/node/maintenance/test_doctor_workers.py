@@ -26,18 +26,18 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import ensure_server_certificate_files
 from comity.node.node_dir.worker_tokens import issue_worker_token, list_tokens
 from comity.protocol.errors import ConfigError
-from command_line import comity
-from houses import found
-from ports import free_ports
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import create_coalition
+from memory_coalition import NORTH
+from ports import find_free_ports
 
 DAY_S = 86_400
 
 
 @pytest.fixture
 def home(place: Path) -> NodeDirectory:
-    home = found(place, SOLO)[NORTH]
-    settle(home, workers_listen=f"127.0.0.1:{free_ports(1)[0]}", workers_names=("localhost",))
+    home = create_coalition(place, SOLO)[NORTH]
+    settle(home, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}", workers_names=("localhost",))
     return home
 
 
@@ -108,15 +108,16 @@ def test_dagster_as_the_nodes_user_is_a_warning(
 
 
 def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: NodeDirectory) -> None:
-    said = comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
+    said = run_comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
     names = [line.split("=")[0] for line in said.splitlines()]
     assert names[1:-1] == ["COMITY_NODE", "COMITY_TOKEN", "COMITY_CA"]
     assert names[-1].startswith("# The node is not listening on 127.0.0.1:")
-    said = comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
+    said = run_comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
     assert "asset relased was not found in any active policy; did you mean released?" in said.errors
     with socket.create_server(split_host_port(read_config(home.config).workers_listen)):
         assert (
-            "not listening" not in comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
+            "not listening"
+            not in run_comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
         )
 
 

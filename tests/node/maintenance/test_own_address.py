@@ -11,15 +11,15 @@ from comity.node.coalition.cards import read_card
 from comity.node.maintenance.own_address import derive_listen_address, set_address
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from command_line import comity
-from houses import short_folder
-from ports import free_ports
-from world import NORTH
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+from memory_coalition import NORTH
+from ports import find_free_ports
 
 
 @pytest.fixture
 def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeDirectory]:
-    with short_folder() as place:
+    with create_short_temp_dir() as place:
         monkeypatch.chdir(place)
         yield NodeDirectory(place / "h")
 
@@ -43,22 +43,22 @@ def test_a_node_listens_where_its_address_needs_it(given: list[str], listen: str
 
 
 def test_init_keeps_the_address(home: NodeDirectory) -> None:
-    comity("init", NORTH, "--home", home.path, "--address", "node.example:4001")
+    run_comity("init", NORTH, "--home", home.path, "--address", "node.example:4001")
     assert kept(home) == ("/ip4/0.0.0.0/tcp/4001", ("/dns/node.example/tcp/4001",))
 
 
 def test_a_node_that_only_dials_out_has_no_port(home: NodeDirectory) -> None:
-    comity("node", "init", "--member", NORTH, "--address", "none", home.path)
+    run_comity("node", "init", "--member", NORTH, "--address", "none", home.path)
     assert kept(home) == ("", ())
-    assert "opens no port" in comity("node", "doctor", "--home", home.path, status=1).output
+    assert "opens no port" in run_comity("node", "doctor", "--home", home.path, status=1).output
 
 
 def test_a_new_address_keeps_the_comments(home: NodeDirectory) -> None:
-    comity("node", "init", "--member", NORTH, home.path)
+    run_comity("node", "init", "--member", NORTH, home.path)
     old = '"/ip4/127.0.0.1/tcp/4001"'
     home.config.write_text(home.config.read_text().replace(old, f"{old} # ticket 7"))
     home.card.write_text(home.card.read_text().replace(f"[{old}]", f"[\n  {old}, # [old]\n]"))
-    settings, (port,) = home.config.read_text(), free_ports(1)
+    settings, (port,) = home.config.read_text(), find_free_ports(1)
     set_address(home, ["node.example:443"], f"127.0.0.1:{port}")
     assert home.config.read_text() == settings.replace(old, f'"/ip4/127.0.0.1/tcp/{port}"')
     assert home.card.read_text().endswith('# [old]\naddresses = ["/dns/node.example/tcp/443"]\n')
@@ -67,7 +67,7 @@ def test_a_new_address_keeps_the_comments(home: NodeDirectory) -> None:
 
 
 def test_a_mistake_changes_nothing(home: NodeDirectory) -> None:
-    comity("node", "init", "--member", NORTH, home.path)
+    run_comity("node", "init", "--member", NORTH, home.path)
     before = kept(home)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         for words, message in (
@@ -78,5 +78,5 @@ def test_a_mistake_changes_nothing(home: NodeDirectory) -> None:
             (("--address", f"127.0.0.1:{taken.getsockname()[1]}"), "can't listen"),
             (("--listen", "127.0.0.1:1"), "Specify the new address with --address"),
         ):
-            assert message in comity("node", "start", "--home", home.path, *words, status=2).errors
+            assert message in run_comity("node", "start", "--home", home.path, *words, status=2).errors
             assert kept(home) == before

@@ -19,12 +19,12 @@ from comity.node.store.snapshot import check_store_integrity
 from comity.node.views.uses import Period, collect_asset_uses
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.serialization.envelope import SignedRecord
-from command_line import comity
-from houses import found
-from nodes import still
-from older_stores import sql
-from stories import permit_of
-from world import ENGINES, NORTH, SOUTH, START, World
+from command_line import run_comity
+from in_process_nodes import create_coalition
+from lineage_scenarios import obtain_permit
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from older_stores import execute_sql
+from virtual_time_nodes import create_standalone_core
 
 pytestmark = pytest.mark.slow_file
 
@@ -38,12 +38,12 @@ class Past:
 
     def __init__(self, file: Path) -> None:
         self.file = file
-        self.world = World()
+        self.world = MemoryCoalition()
         self.signed: list[Mapping[str, int]] = []
         self.chained = self._made("plain/chained", reads=True)
         self.fresh = self._made("plain/fresh", reads=False)
         with closing(Store(file)) as store:
-            core = still(self.world, NORTH, store)
+            core = create_standalone_core(self.world, NORTH, store)
             held = self.world[NORTH].holdings
             core.admit_records([record.record for record in held._execution.values()], own=True)
             self.before = self.bundles(core)
@@ -60,7 +60,7 @@ class Past:
                 reversible=True,
             )
             intent = north.intent(groups=(group,), run=f"{asset}-{generation}")
-            versions.append(north.actuate(permit_of(self.world, intent)))
+            versions.append(north.record_materialization(obtain_permit(self.world, intent)))
         return versions
 
     def bundles(self, core: CoalitionCore) -> list[bytes]:
@@ -93,19 +93,24 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
             asset=f"{NORTH}/plain/reader", items=items, inputs=(source.id,), reversible=True
         )
         intent = north.intent(groups=(group,), run=f"reader-{generation}")
-        versions.append(north.actuate(permit_of(past.world, intent)))
+        versions.append(north.record_materialization(obtain_permit(past.world, intent)))
     with closing(Store(past.file)) as store:
-        core = still(past.world, NORTH, store)
+        core = create_standalone_core(past.world, NORTH, store)
         old = core.record_set.get(past.fresh[1].id)
         assert old is not None
         core.admit_records([sign_copy_record(north.node, old, SOUTH, START)], own=True)
         core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
     assert past.prune().decisions
     for table in ("outputs", "versions", "inputs"):
-        assert sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
+        assert (
+            execute_sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
+        )
     with closing(Store(past.file)) as store:
         answer = next(
-            filter(None, collect_asset_uses(still(past.world, NORTH, store), "plain/fresh", Period()))
+            filter(
+                None,
+                collect_asset_uses(create_standalone_core(past.world, NORTH, store), "plain/fresh", Period()),
+            )
         )
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
@@ -137,7 +142,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
     check_store_integrity(past.file)
     assert past.file.stat().st_size < size
     with closing(Store(past.file)) as store:
-        core = still(past.world, NORTH, store)
+        core = create_standalone_core(past.world, NORTH, store)
         assert past.bundles(core) == past.before
         genesis = past.world.genesis.id
         for data in past.before:
@@ -168,24 +173,24 @@ def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int
         planned = plan_pruning(store, ALL)
         store.remove(planned.rows[:removed])
     with closing(Store(past.file)) as store:
-        assert past.bundles(still(past.world, NORTH, store)) == past.before
+        assert past.bundles(create_standalone_core(past.world, NORTH, store)) == past.before
     assert past.prune().records == planned.records - removed
     with closing(Store(past.file)) as store:
-        assert past.bundles(still(past.world, NORTH, store)) == past.before
+        assert past.bundles(create_standalone_core(past.world, NORTH, store)) == past.before
 
 
 @pytest.mark.quick
 def test_the_command_says_first_what_it_removes(place: Path) -> None:
-    home = found(place, (NORTH, SOUTH))[NORTH].path
+    home = create_coalition(place, (NORTH, SOUTH))[NORTH].path
     words = ("node", "prune", "--older-than", 365, "--home", home)
-    assert "doesn't exist yet" in comity(*words, status=2).errors
+    assert "doesn't exist yet" in run_comity(*words, status=2).errors
     file = home / "store.sqlite3"
     with closing(Store(file)):
-        assert "0 decisions from before" in comity(*words).output
-        assert "Stop the node" in comity(*words, "--yes", status=2).errors
-    said = comity(*words).output
+        assert "0 decisions from before" in run_comity(*words).output
+        assert "Stop the node" in run_comity(*words, "--yes", status=2).errors
+    said = run_comity(*words).output
     assert "0 decisions from before" in said
     assert "There is nothing to remove." in said
-    assert comity(*words, "--json").json["removed"] is False
-    assert comity(*words, "--json", "--yes").json["removed"] is True
-    assert comity("node", "prune", "--older-than", 7, "--home", home, status=2)
+    assert run_comity(*words, "--json").json["removed"] is False
+    assert run_comity(*words, "--json", "--yes").json["removed"] is True
+    assert run_comity("node", "prune", "--older-than", 7, "--home", home, status=2)

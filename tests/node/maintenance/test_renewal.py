@@ -30,15 +30,22 @@ from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, assemble_record
-from command_line import comity
-from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_folder
-from waiting import Wait
-from world import FOUR, NORTH, SOUTH
+from command_line import run_comity
+from in_process_nodes import (
+    DEADLINE_S,
+    InProcessNode,
+    create_coalition,
+    create_short_temp_dir,
+    create_signing_context,
+    run_connected_nodes,
+)
+from memory_coalition import FOUR_MEMBERS, NORTH, SOUTH
+from waiting import PollTimer
 
 
 @pytest.fixture
 def homes(place: Path) -> dict[str, NodeDirectory]:
-    return found(place, (NORTH, SOUTH))
+    return create_coalition(place, (NORTH, SOUTH))
 
 
 @pytest.fixture
@@ -53,7 +60,7 @@ def keep(home: NodeDirectory, records: Iterable[SignedRecord]) -> None:
 
 def credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
     """What the organization's key of a home issues; the node has it in its store."""
-    hand = hand_of(home)
+    hand = create_signing_context(home)
     body = Credential(
         salt=NO_SALT,
         subject=f"spiffe://{NORTH}/{subject}",
@@ -79,20 +86,20 @@ def rekeyed(homes: dict[str, NodeDirectory], *joining: str) -> Path:
         joining: the members that join with the epoch's file. All do if none is given.
     """
     north, place = homes[NORTH], homes[NORTH].path.parent
-    comity("key", "new", place / "second.pem")
-    comity(
+    run_comity("key", "new", place / "second.pem")
+    run_comity(
         *("coalition", "rekey", "--home", north.path, "--add", place / "second.pem"),
         *("--drop", north.keys / "organization.pub.json", "--out", place / "next.toml"),
     )
-    comity("coalition", "sign", place / "next.toml", "--yes", "--home", homes[SOUTH].path)
+    run_comity("coalition", "sign", place / "next.toml", "--yes", "--home", homes[SOUTH].path)
     for member in joining or homes:
-        comity("coalition", "join", place / "next.toml", "--home", homes[member].path)
+        run_comity("coalition", "join", place / "next.toml", "--home", homes[member].path)
     return place / "second.pem"
 
 
 def renewed(home: NodeDirectory, key: Path, *words: object, status: int = 0) -> Any:
     command = ("key", "renew", "--home", home.path, "--organization-key", key, *words, "--json")
-    return comity(*command, status=status).json
+    return run_comity(*command, status=status).json
 
 
 def key_of(letter: bytes) -> PublicKey:
@@ -116,7 +123,7 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
 
 def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(north, homes) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
-    hand, card = hand_of(north), read_card(north.card)
+    hand, card = create_signing_context(north), read_card(north.card)
     thief = hand.load_organization_identity(None, hand.read_coalition_id())
     stolen = replace(
         card, node=f"spiffe://{NORTH}/node/n9", node_key=key_of(b"t"), transport_key=key_of(b"u").value
@@ -140,7 +147,7 @@ def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_m
 
 
 def finding(home: NodeDirectory, check: str) -> Any:
-    said = comity("node", "doctor", "--home", home.path, "--json", status=None).json
+    said = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
     return next(each for each in said["checks"] if each["check"] == check)
 
 
@@ -149,12 +156,12 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
     north, homes
 ) -> None:
     """Its node hears of the epoch from the others, so nobody types `coalition join` in its home."""
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
-        await houses[NORTH].until(lambda status: status["epoch"] == 1)
-        wait = Wait(DEADLINE_S)
+        await houses[NORTH].wait_for_status(lambda status: status["epoch"] == 1)
+        wait = PollTimer(DEADLINE_S)
         while read_card(north.card).organization_key != load_key(key).public_key:
-            await wait.let_run()
+            await wait.pause_async()
         assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
         found = await trio.to_thread.run_sync(finding, north, "certificate")
         assert (found["verdict"], found["command"][:16]) == ("wrong", "comity key renew")
@@ -164,8 +171,8 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
         assert "votes are ignored. Restart the node" in await own_problem(houses[NORTH])
 
 
-async def own_problem(house: RunningHouse) -> str:
-    said = await house.ask(lambda client: client.get_status(), "reader")
+async def own_problem(house: InProcessNode) -> str:
+    said = await house.call_api(lambda client: client.get_status(), "reader")
     return next(str(member["problem"]) for member in said["members"] if member["self"])
 
 
@@ -175,7 +182,7 @@ def test_signing_the_coalition_file_certifies_a_node_anew_if_its_key_was_dropped
     north, key = homes[NORTH], rekeyed(homes)
     for changed in (True, False):
         words = ("coalition", "sign", north.coalition, "--organization-key", key, "--yes", "--json")
-        assert comity(*words, "--home", north.path).json["changed"] is changed
+        assert run_comity(*words, "--home", north.path).json["changed"] is changed
     assert finding(north, "certificate")["verdict"] == "ok"
 
 
@@ -212,7 +219,7 @@ def test_what_was_signed_again_is_so_once(north, homes) -> None:
         done = renewed(north, key, "--again", "all")
         assert len(done["again"]) == times
         # A node does this when it starts.
-        keep(north, hand_of(north).read_coalition_file().records)
+        keep(north, create_signing_context(north).read_coalition_file().records)
 
 
 @pytest.mark.slow
@@ -221,7 +228,7 @@ def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(north, home
     key = rekeyed(homes)
     renewed(north, key)
     renewed(north, key, "--again", held.id.hex())
-    (again,) = hand_of(north).read_coalition_file().get_records_by_kind("credential")
+    (again,) = create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     assert decode_credential_body(again).key == load_public_key(north.keys / "node.pub.json")
 
 
@@ -230,7 +237,8 @@ def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(north)
     renewed(north, north.key("organization"))
     (again,) = renewed(north, north.key("organization"))["again"]
     found = {
-        each.id.hex(): each for each in hand_of(north).read_coalition_file().get_records_by_kind("credential")
+        each.id.hex(): each
+        for each in create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     }
     assert decode_credential_body(found[again["record"]]).key == load_public_key(north.keys / "node.pub.json")
 
@@ -250,7 +258,7 @@ def test_a_forged_record_in_the_store_is_not_signed(north) -> None:
     forged = assemble_record(encode(header), genuine.body_bytes, genuine.signatures)
     keep(north, [forged])
     (again,) = renewed(north, north.key("organization"))["again"]
-    (record,) = hand_of(north).read_coalition_file().get_records_by_kind("credential")
+    (record,) = create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     assert record.id.hex() == again["record"]
     assert decode_credential_body(record).previous == genuine.id
 
@@ -259,7 +267,7 @@ def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> Non
     """An agent's key under a second name would work on for whoever stole it."""
     both = [credential(north, name, key_of(b"a")) for name in ("agent/a1", "operator/7f3a")]
     credential(north, "agent/a2", key_of(b"b"))
-    replaced = replace_key(hand_of(north), "agent/a1", None, None, reason="key_stolen")
+    replaced = replace_key(create_signing_context(north), "agent/a1", None, None, reason="key_stolen")
     assert {was.id for was, _ in replaced.revoked} == {each.id for each in both}
 
 
@@ -268,21 +276,21 @@ def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(n
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     with pytest.raises(ConfigError, match="No active credential"):
-        replace_key(hand_of(north), "agent/a1", None, key, reason="key_lost")
+        replace_key(create_signing_context(north), "agent/a1", None, key, reason="key_lost")
 
 
 @pytest.mark.slow
 def test_a_key_that_a_draft_names_for_ballots_is_kept_however_often_it_is_renewed_meanwhile() -> None:
-    with short_folder() as place:
-        homes = found(place, FOUR)
+    with create_short_temp_dir() as place:
+        homes = create_coalition(place, FOUR_MEMBERS)
         north, file = homes[NORTH], place / "ballots.toml"
-        comity("coalition", "upgrade", "--ballots", "--home", north.path, "--out", file)
+        run_comity("coalition", "upgrade", "--ballots", "--home", north.path, "--out", file)
         named = load_public_key(north.keys / "node.pub.json")
         for _ in range(2):
-            comity("key", "renew", "--home", north.path)
-        for name in FOUR:
-            comity("coalition", "sign", file, "--yes", "--home", homes[name].path)
-        comity("coalition", "join", file, "--home", north.path)
+            run_comity("key", "renew", "--home", north.path)
+        for name in FOUR_MEMBERS:
+            run_comity("coalition", "sign", file, "--yes", "--home", homes[name].path)
+        run_comity("coalition", "join", file, "--home", north.path)
         signers = {SigningKey.from_seed(seed).public_key for seed in read_node_directory(north).ballot_seeds}
         assert named in signers
         assert len(signers) == 2

@@ -22,9 +22,16 @@ from comity.node.messages.catalog import (
     suggest_similar_codes,
 )
 from comity.node.messages.reason_text import format_example_lines
-from command_line import comity, problem_of
+from command_line import find_usage_error, run_comity
 from manual.reference import causes
-from manual.reference.causes import IN_TEXT, MET, SPEC, TITLES, spec_text, specification
+from manual.reference.causes import (
+    CODES_OUTSIDE_TABLES,
+    COMMON_CODES,
+    SPEC,
+    TITLES,
+    regenerate_spec_tables,
+    specification,
+)
 
 DIALECT = re.compile(r"\b(promoted|actuation|extent|bound|realm)s?\b(?!`)")
 
@@ -42,18 +49,18 @@ def test_the_docs_are_made_from_the_texts() -> None:
 def test_a_changed_table_is_found() -> None:
     written = SPEC.read_text(encoding="utf-8")
     row = next(line for line in written.splitlines() if line.startswith("| `busy` |"))
-    assert spec_text(written.replace(row + "\n", "")) == written
-    assert spec_text(written.replace(row, "| `busy` | another text | nobody |")) == written
-    assert spec_text(written.replace("# Codes", "# Other codes")) != written
+    assert regenerate_spec_tables(written.replace(row + "\n", "")) == written
+    assert regenerate_spec_tables(written.replace(row, "| `busy` | another text | nobody |")) == written
+    assert regenerate_spec_tables(written.replace("# Codes", "# Other codes")) != written
 
 
 def test_every_code_has_an_anchor_and_rules_name_the_others() -> None:
     """Messages and pages of earlier releases link to the anchors."""
-    met = [code for codes in MET.values() for code in codes]
+    met = [code for codes in COMMON_CODES.values() for code in codes]
     written = causes.page()
     assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == met + sorted({*load_catalog()} - {*met})
     prose = re.sub(r"^\|.*$", "", SPEC.read_text(encoding="utf-8"), flags=re.MULTILINE)
-    assert [code for code in IN_TEXT - {"input"} if f"`{code}" not in prose] == []
+    assert [code for code in CODES_OUTSIDE_TABLES - {"input"} if f"`{code}" not in prose] == []
 
 
 def test_no_code_is_explained_twice_in_a_family() -> None:
@@ -113,7 +120,7 @@ def test_texts_are_in_plain_words() -> None:
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("line", sorted({command for page in every_page() for command in page.commands}))
 def test_every_command_is_one_that_comity_takes(line: str) -> None:
-    assert problem_of(line) == ""
+    assert find_usage_error(line) == ""
 
 
 @pytest.mark.parametrize(
@@ -128,7 +135,7 @@ def test_every_command_is_one_that_comity_takes(line: str) -> None:
     ],
 )
 def test_a_command_that_comity_does_not_take_is_found(line: str) -> None:
-    assert problem_of(line)
+    assert find_usage_error(line)
 
 
 @pytest.mark.slow
@@ -147,26 +154,26 @@ def test_commands_within_sentences_exist() -> None:
 
 
 def test_a_code_is_explained_without_a_node() -> None:
-    shown = comity("cause", "owner_silent")
+    shown = run_comity("cause", "owner_silent")
     assert "has not voted" in shown.output
     assert "comity node status" in shown.output
-    told = comity("cause", "owner_silent", "--json").json
+    told = run_comity("cause", "owner_silent", "--json").json
     assert told["code"] == "owner_silent"
     assert [each["family"] for each in told["families"]] == ["cause", "node"]
 
 
 def test_an_unknown_code_names_the_nearest() -> None:
-    shown = comity("cause", "owner_silant", status=1)
+    shown = run_comity("cause", "owner_silant", status=1)
     assert "owner_silent" in shown.errors
     assert suggest_similar_codes("silent")[0] == "owner_silent"
-    wrong = comity("cause", "owner_silant", "--json", status=1).json
+    wrong = run_comity("cause", "owner_silant", "--json", status=1).json
     assert wrong["error"]["code"] == "not_found"
 
 
 def test_all_codes_are_listed() -> None:
-    listed = comity("cause", "--json").json
+    listed = run_comity("cause", "--json").json
     assert {each["code"] for each in listed} == set(load_catalog())
-    assert "owner_silent" in comity("cause").output
+    assert "owner_silent" in run_comity("cause").output
 
 
 @pytest.mark.slow

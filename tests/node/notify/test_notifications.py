@@ -18,7 +18,14 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import equip, found_wrong, make, step, submit, submit_record
+from api_calls import (
+    build_step_request,
+    materialize_and_invalidate,
+    materialize_output,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
 from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import create_key
@@ -42,12 +49,12 @@ from comity.node.run import read_node_directory
 from comity.node.signing.approvals_and_tickets import sign_approval
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
-from houses import DEADLINE_S, found, hand_of, inhabited
-from page_visits import CONTEXT, issue, pooled, with_page
-from proxies import proxy, secure, through
-from receivers import receiver
-from waiting import Wait
-from world import NORTH, SOUTH, policy_body
+from http_receiver import run_receiver
+from in_process_nodes import DEADLINE_S, create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from proxies import enable_tls, run_proxy, use_proxy_environment
+from waiting import PollTimer
+from web_ui_actions import CONTEXT, build_pooled_step_request, enable_web_ui, issue_browser_credential
 
 SECRET = b"s" * 40
 
@@ -140,19 +147,19 @@ def test_what_is_remembered_is_bounded() -> None:
 async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None:
     """Send events to a webhook, and wait for these results."""
     results: list[str] = []
-    webhook, wait = Webhook(url, SECRET, results.append), Wait(DEADLINE_S)
+    webhook, wait = Webhook(url, SECRET, results.append), PollTimer(DEADLINE_S)
     for event in events:
         webhook.enqueue(event)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(webhook.deliver)
         while results != list(wanted):
             assert len(results) <= len(wanted), results
-            await wait.let_run(results)
+            await wait.pause_async(results)
         nursery.cancel_scope.cancel()
 
 
 async def test_what_is_told_is_signed() -> None:
-    with receiver() as mine:
+    with run_receiver() as mine:
         await delivers(mine.url, "sent", events=[{"event": "waits"}])
         headers, body = mine.told.get(timeout=DEADLINE_S)
     at, code = (part.partition("=")[2] for part in headers["Comity-Signature"].split(","))
@@ -163,7 +170,7 @@ async def test_what_is_told_is_signed() -> None:
 
 
 async def test_a_receiver_that_is_down_is_told_later(quick: None) -> None:
-    with receiver(503, 429, 500) as mine:
+    with run_receiver(503, 429, 500) as mine:
         await delivers(mine.url, "sent")
         assert mine.asked == 4
 
@@ -172,7 +179,7 @@ async def test_a_receiver_that_is_down_is_told_later(quick: None) -> None:
 async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.webhook.RETRY_AFTER_S_MAX", 0.3)
     began = time.monotonic()
-    with receiver(429, 503, retry_after="86400") as mine:
+    with run_receiver(429, 503, retry_after="86400") as mine:
         await delivers(mine.url, "sent")
     assert time.monotonic() - began >= 0.6
 
@@ -187,9 +194,9 @@ def test_when_a_receiver_wants_to_be_told_again() -> None:
 @pytest.mark.slow
 async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> None:
     with (
-        receiver(prepare=lambda server: secure(server, place, "2001:db8::1")) as mine,
-        proxy({"[2001:db8::1]:443": int(mine.url.rpartition(":")[2])}) as between,
-        through(between.url, SSL_CERT_FILE=str(place / "server.pem")),
+        run_receiver(prepare=lambda server: enable_tls(server, place, "2001:db8::1")) as mine,
+        run_proxy({"[2001:db8::1]:443": int(mine.url.rpartition(":")[2])}) as between,
+        use_proxy_environment(between.url, SSL_CERT_FILE=str(place / "server.pem")),
     ):
         await delivers("https://[2001:db8::1]/hook", "sent")
         headers, _ = mine.told.get(timeout=DEADLINE_S)
@@ -198,20 +205,20 @@ async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> No
         # A proxy is not asked for this machine, and a wrong one is reported at once.
         await delivers("http://[::1]:1", *["failed"])
         assert len(between.asked) == 1
-    with through("socks5://127.0.0.1:1"):
+    with use_proxy_environment("socks5://127.0.0.1:1"):
         await delivers("https://alerts.example", "failed")
 
 
 async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
-    with receiver(*[100] * THREADS_MAX) as mine:
+    with run_receiver(*[100] * THREADS_MAX) as mine:
         await delivers(mine.url, "sent")
         assert mine.asked > THREADS_MAX
 
 
 async def test_who_refuses_is_not_asked_again(quick: None) -> None:
-    with receiver(400, 302) as mine:
+    with run_receiver(400, 302) as mine:
         await delivers(mine.url, "failed", "failed", "sent", events=range(3))
         assert mine.asked == 3
         assert json.loads(mine.told.get(timeout=DEADLINE_S)[1]) == 2
@@ -219,7 +226,7 @@ async def test_who_refuses_is_not_asked_again(quick: None) -> None:
 
 @pytest.mark.slow
 async def test_nobody_is_tried_for_ever(quick: None) -> None:
-    with receiver(*[500] * ATTEMPTS_MAX) as mine:
+    with run_receiver(*[500] * ATTEMPTS_MAX) as mine:
         await delivers(mine.url, "failed")
         assert mine.asked == ATTEMPTS_MAX
 
@@ -256,72 +263,82 @@ def with_webhook(home: NodeDirectory, url: str) -> None:
 @pytest.mark.slow
 async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> None:
     words = {"dpo": "An officer reads what leaves the clinic.", "never": "Nobody makes lists of patients."}
-    homes = found(place, (NORTH, SOUTH), policy=policy_body(sentences=words))
-    with receiver() as north_told, receiver() as south_told:
-        with_page(homes[SOUTH])
+    homes = create_coalition(place, (NORTH, SOUTH), policy=build_policy_body(sentences=words))
+    with run_receiver() as north_told, run_receiver() as south_told:
+        enable_web_ui(homes[SOUTH])
         with_webhook(homes[NORTH], north_told.url)
         with_webhook(homes[SOUTH], south_told.url)
-        async with inhabited(homes) as houses:
+        async with run_connected_nodes(homes) as houses:
             north, south = houses[NORTH], houses[SOUTH]
-            await equip(north)
-            await make(
-                north, await submit(north, step("patients", context=CONTEXT, purpose="survival_study")), b"p"
+            await publish_automation_credential(north)
+            await materialize_output(
+                north,
+                await submit_step(
+                    north, build_step_request("patients", context=CONTEXT, purpose="survival_study")
+                ),
+                b"p",
             )
-            asked = await submit(north, pooled())
-            said = await north_told.next()
+            asked = await submit_step(north, build_pooled_step_request())
+            said = await north_told.receive_json()
             assert (said["event"], said["intent"], said["of"]) == ("waits", asked.intent, NORTH)
             assert [need["code"] for need in said["needs"]] == ["approval"]
             assert [cause["message"] for cause in said["causes"]] == [words["dpo"]]
             assert said["assets"][0]["asset"] == f"{NORTH}/pooled"
             assert said["page"] == ""
             # The partner whose officer is wanted is told at its own node, with the way to its page.
-            headers, at_south = await south_told.raw()
+            headers, at_south = await south_told.receive_with_headers()
             assert "Comity-Signature" in headers
             assert (at_south["event"], at_south["of"], at_south["member"]) == ("waits", NORTH, SOUTH)
             assert [cause["message"] for cause in at_south["causes"]] == [words["dpo"]]
             assert at_south["page"].endswith(f"/#/intent/{asked.intent}")
             create_key(place / "own.pem")
-            held_by = await issue(south, place, json.loads((place / "own.pub.json").read_text()))
-            holder = hand_of(south.home).load_holder_identity(place / "own.pem", held_by)
-            shown = await south.ask(lambda client: client.get_record(asked.intent), "reader")
+            held_by = await issue_browser_credential(
+                south, place, json.loads((place / "own.pub.json").read_text())
+            )
+            holder = create_signing_context(south.home).load_holder_identity(place / "own.pem", held_by)
+            shown = await south.call_api(lambda client: client.get_record(asked.intent), "reader")
             intent = decode_record(base64.b64decode(shown["record"]))
             await submit_record(south, sign_approval(holder, intent, hours=1))
-            said = await north_told.next()
+            said = await north_told.receive_json()
             assert (said["event"], said["intent"], said["standing"]) == ("decided", asked.intent, "permitted")
-            second = await submit(north, pooled(run="run-4", inputs=[], purpose="care"))
-            said = await north_told.next()
+            second = await submit_step(
+                north, build_pooled_step_request(run="run-4", inputs=[], purpose="care")
+            )
+            said = await north_told.receive_json()
             assert (said["event"], said["intent"]) == ("waits", second.intent)
-            refused = await submit(north, step("forbidden/a", run="run-2"))
-            said = await north_told.next()
+            refused = await submit_step(north, build_step_request("forbidden/a", run="run-2"))
+            said = await north_told.receive_json()
             assert (said["event"], said["intent"]) == ("refused", refused.intent)
             assert [cause["message"] for cause in said["causes"]] == [words["never"]]
-            await south.end()
-            await north.until(lambda status: status["reachable"] == 1)
-            held = await submit(north, step("plain/a", run="run-3", wait_s=0.2))
-            said = await north_told.next()
+            await south.shut_down()
+            await north.wait_for_status(lambda status: status["reachable"] == 1)
+            held = await submit_step(north, build_step_request("plain/a", run="run-3", wait_s=0.2))
+            said = await north_told.receive_json()
             assert (said["event"], said["intent"]) == ("held", held.intent)
             # The node counts a notification only after the receiver has answered.
-            wait, sent = Wait(DEADLINE_S), b'comity_notifications_total{result="sent"} 5.0'
-            while sent not in await north.ask(lambda c: c._request_bytes("GET", "/metrics", None), "reader"):
-                await wait.let_run()
+            wait, sent = PollTimer(DEADLINE_S), b'comity_notifications_total{result="sent"} 5.0'
+            while sent not in await north.call_api(
+                lambda c: c._request_bytes("GET", "/metrics", None), "reader"
+            ):
+                await wait.pause_async()
         # Begun again, it says again what waits, for nobody knows whether it was told, or at once what came of it.
-        async with inhabited(homes):
+        async with run_connected_nodes(homes):
             again: dict[str, str] = {}
             while again.get(second.intent) != "waits" or again.get(held.intent) != "decided":
-                said = await north_told.next()
+                said = await north_told.receive_json()
                 again[said["intent"]] = said["event"]
 
 
 @pytest.mark.slow
 async def test_the_writer_is_told_what_was_taken_back_and_what_stands(place: Path) -> None:
-    homes = found(place, (NORTH,))
-    with receiver() as mine:
-        with_page(homes[NORTH])
+    homes = create_coalition(place, (NORTH,))
+    with run_receiver() as mine:
+        enable_web_ui(homes[NORTH])
         with_webhook(homes[NORTH], mine.url)
-        async with inhabited(homes) as houses:
-            await equip(houses[NORTH])
-            _, second = await found_wrong(houses[NORTH])
-            said = await mine.next()
+        async with run_connected_nodes(homes) as houses:
+            await publish_automation_credential(houses[NORTH])
+            _, second = await materialize_and_invalidate(houses[NORTH])
+            said = await mine.receive_json()
             assert (said["event"], said["intent"], said["run"]) == ("taken_back", second.intent, "run-2")
             version = said["version"]
             assert (version["state"], version["stands"]["generation"]) == ("rolled_back", 1)
@@ -354,20 +371,20 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
 
 @pytest.mark.slow
 async def test_a_receiver_that_hangs_holds_up_nothing(place: Path) -> None:
-    homes = found(place, (NORTH,))
+    homes = create_coalition(place, (NORTH,))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         with_webhook(homes[NORTH], f"http://127.0.0.1:{silent.getsockname()[1]}/")
-        async with inhabited(homes) as houses:
+        async with run_connected_nodes(homes) as houses:
             north = houses[NORTH]
-            await equip(north)
-            asked = await submit(north, pooled(inputs=[], purpose="care"))
+            await publish_automation_credential(north)
+            asked = await submit_step(north, build_pooled_step_request(inputs=[], purpose="care"))
             assert asked.outcome == "defer"
             connection, _ = await trio.to_thread.run_sync(silent.accept)
             # It has been asked, and never answers.
             with connection, trio.fail_after(5):
-                decided = await submit(north, step("plain/a", run="run-2"))
+                decided = await submit_step(north, build_step_request("plain/a", run="run-2"))
                 assert decided.outcome == "execute"
-                await north.end()
+                await north.shut_down()
 
 
 async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,12 +399,12 @@ async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: p
 
     monkeypatch.setattr("comity.node.notify.change_polling.compute_state_digest", broken("stamp"))
     monkeypatch.setattr("comity.node.notify.notifications.capture_snapshot", broken("situation"))
-    homes = found(place, (NORTH,))
+    homes = create_coalition(place, (NORTH,))
     with_webhook(homes[NORTH], "http://127.0.0.1:9/")
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await houses[NORTH].until(lambda _: {"stamp", "situation"} <= set(looked))
-        assert (await submit(houses[NORTH], step("plain/a"))).outcome == "execute"
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await houses[NORTH].wait_for_status(lambda _: {"stamp", "situation"} <= set(looked))
+        assert (await submit_step(houses[NORTH], build_step_request("plain/a"))).outcome == "execute"
 
 
 # Settings
@@ -425,7 +442,7 @@ def test_where_somebody_is_told(url: str) -> None:
 
 
 def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     with_webhook(home, "https://alerts.example/")
     assert read_node_directory(home).notify_secret == SECRET
     assert SECRET.decode() not in repr(read_node_directory(home))

@@ -11,7 +11,14 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import CODE, equip, make, released, step, submit
+from api_calls import (
+    CODE_DIGEST,
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    submit_step,
+)
 from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.step_schemas import DatasetLocation, FailureRequest
 from comity.node.maintenance.backup import unpack_backup, write_backup
@@ -20,11 +27,18 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_node_directory
 from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.errors import ConfigError
-from houses import RunningHouse, found, inhabited
-from lineage_events import checked, events, governance, kinds, names, with_endpoint
-from receivers import receiver
-from studies import clinic_and_institute, studies
-from world import NORTH, SOUTH, policy_body
+from http_receiver import run_receiver
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from lineage_events import (
+    configure_openlineage,
+    get_governance_facet,
+    list_dataset_names,
+    receive_events,
+    summarize_events,
+    validate_event,
+)
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from study_coalitions import create_clinic_and_institute, run_study_harness
 
 pytestmark = pytest.mark.slow_file
 
@@ -38,14 +52,14 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def alone(place: Path, url: str, token: str = "") -> dict[str, NodeDirectory]:
-    homes = found(place, (NORTH,))
-    with_endpoint(homes[NORTH], url, token)
+    homes = create_coalition(place, (NORTH,))
+    configure_openlineage(homes[NORTH], url, token)
     return homes
 
 
-async def plain(house: RunningHouse, *assets: str) -> None:
+async def plain(house: InProcessNode, *assets: str) -> None:
     for asset in assets:
-        await make(house, await submit(house, step(f"plain/{asset}")), b"x")
+        await materialize_output(house, await submit_step(house, build_step_request(f"plain/{asset}")), b"x")
 
 
 def whole(*assets: str) -> list[str]:
@@ -53,86 +67,100 @@ def whole(*assets: str) -> list[str]:
 
 
 async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
-    homes = found(place, (NORTH, SOUTH), policy=policy_body(sentences={"never": "Nobody makes lists."}))
-    with receiver() as endpoint:
-        with_endpoint(homes[NORTH], f"{endpoint.url}/api/v1/lineage", "short")
-        async with inhabited(homes) as houses:
+    homes = create_coalition(
+        place, (NORTH, SOUTH), policy=build_policy_body(sentences={"never": "Nobody makes lists."})
+    )
+    with run_receiver() as endpoint:
+        configure_openlineage(homes[NORTH], f"{endpoint.url}/api/v1/lineage", "short")
+        async with run_connected_nodes(homes) as houses:
             north = houses[NORTH]
-            await equip(north)
-            await equip(houses[SOUTH])
+            await publish_automation_credential(north)
+            await publish_automation_credential(houses[SOUTH])
             await plain(houses[SOUTH], "theirs")
-            await released(north)
-            refused = await submit(north, step("forbidden/a"))
-            headers, _ = await endpoint.raw()
+            await materialize_released_asset(north)
+            refused = await submit_step(north, build_step_request("forbidden/a"))
+            headers, _ = await endpoint.receive_with_headers()
             assert headers["Authorization"] == "Bearer short"
-            _, begun, made, *ended = await events(endpoint, 5)
-            shown: Any = await north.ask(lambda client: client.get_lineage("released"), "reader")
-    assert kinds([begun, made, *ended]) == [
+            _, begun, made, *ended = await receive_events(endpoint, 5)
+            shown: Any = await north.call_api(lambda client: client.get_lineage("released"), "reader")
+    assert summarize_events([begun, made, *ended]) == [
         *("START released", "COMPLETE released", "START forbidden/a", "ABORT forbidden/a")
     ]
     assert (
         begun["run"]["runId"] == made["run"]["runId"] != ended[0]["run"]["runId"] == ended[1]["run"]["runId"]
     )
-    assert names(begun["inputs"]) == names(made["inputs"]) == [(f"comity://{NORTH}", "patients")]
-    assert names(made["outputs"]) == [(f"comity://{NORTH}", "released")]
+    assert (
+        list_dataset_names(begun["inputs"])
+        == list_dataset_names(made["inputs"])
+        == [(f"comity://{NORTH}", "patients")]
+    )
+    assert list_dataset_names(made["outputs"]) == [(f"comity://{NORTH}", "released")]
     assert made["outputs"][0]["facets"]["version"]["datasetVersion"] == shown["target"]
-    said, version = governance(made), shown["actuations"][0]
+    said, version = get_governance_facet(made), shown["actuations"][0]
     assert (said["outcome"], said["purpose"], said["epoch"]) == ("restrict", "survival_study", 0)
     assert (said["permit"], said["requester"]) == (version["permit"], f"spiffe://{NORTH}/node/n1")
     assert said["votes"] == {NORTH: "restrict", SOUTH: "restrict"}
     assert said["columnsWithheld"] == version["columns_withheld"] != []
-    said = governance(ended[1])
+    said = get_governance_facet(ended[1])
     assert (said["outcome"], said["intent"]) == ("refuse", refused.intent)
     assert "Nobody makes lists." in [cause["message"] for cause in said["causes"]]
 
 
 @pytest.mark.quick
 async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Path) -> None:
-    with receiver() as endpoint:
-        async with inhabited(alone(place, endpoint.url)) as houses:
+    with run_receiver() as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
-            await equip(house)
-            await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
-            answer = await submit(house, step("released", "patients", purpose="survival_study"))
-            await make(house, answer, b"released", build_engine_media_type("duckdb", is_applied=False))
-            *_, begun, made = await events(endpoint, 4)
-    said = governance(made)
+            await publish_automation_credential(house)
+            await materialize_output(
+                house,
+                await submit_step(house, build_step_request("patients", purpose="survival_study")),
+                b"patients",
+            )
+            answer = await submit_step(
+                house, build_step_request("released", "patients", purpose="survival_study")
+            )
+            await materialize_output(
+                house, answer, b"released", build_engine_media_type("duckdb", is_applied=False)
+            )
+            *_, begun, made = await receive_events(endpoint, 4)
+    said = get_governance_facet(made)
     assert (said["enforcement"], said["columnsWithheld"]) == ("checked", [])
-    assert said["columnsNotAllowed"] == governance(begun)["columnsWithheld"] != []
+    assert said["columnsNotAllowed"] == get_governance_facet(begun)["columnsWithheld"] != []
 
 
 async def test_each_output_of_a_step_ends_once(place: Path) -> None:
     outputs = [*(OutputSpec("plain/a", key) for key in "wxyz"), OutputSpec("forbidden/a")]
-    with receiver() as endpoint:
-        async with inhabited(alone(place, endpoint.url)) as houses:
+    with run_receiver() as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
-            await equip(house)
-            intent = (await submit(house, step("plain/a", outputs=outputs))).intent
-            begun = await house.ask(
+            await publish_automation_credential(house)
+            intent = (await submit_step(house, build_step_request("plain/a", outputs=outputs))).intent
+            begun = await house.call_api(
                 lambda its: its.start_output(StartRequest(intent, "plain/a", "w", also=[*"xyz"]))
             )
             w, x, y = (each.start for each in (begun, *begun.also[:2]))
-            result, wrong = (CODE, 1, "text/csv"), [CodedReason("row_count_wrong")]
-            await house.ask(
+            result, wrong = (CODE_DIGEST, 1, "text/csv"), [CodedReason("row_count_wrong")]
+            await house.call_api(
                 lambda its: its.record_materialization(
                     MaterializationRequest(intent, w, "plain/a", *result, "w")
                 )
             )
-            await house.ask(
+            await house.call_api(
                 lambda its: its.record_discard(DiscardRequest(intent, x, "plain/a", *result, wrong, "x"))
             )
-            await house.ask(
+            await house.call_api(
                 lambda its: its.record_discard(
                     DiscardRequest(intent, y, "plain/a", *result, [], "y", passed=True)
                 )
             )
-            await house.ask(lambda its: its.report_failure(FailureRequest(intent, "another run")))
-            await house.ask(
+            await house.call_api(lambda its: its.report_failure(FailureRequest(intent, "another run")))
+            await house.call_api(
                 lambda its: its.report_failure(FailureRequest(intent, "run-1", ["context_drifted"]))
             )
             await plain(house, "b")
-            got = await events(endpoint, 12)
-    assert kinds(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
+            got = await receive_events(endpoint, 12)
+    assert summarize_events(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
     starts, ends = got[2:6], got[6:10]
     assert [each["eventType"] for each in ends] == ["COMPLETE", "FAIL", "COMPLETE", "FAIL"]
     assert [len(each["outputs"]) for each in ends] == [1, 0, 0, 0]
@@ -143,21 +171,27 @@ async def test_each_output_of_a_step_ends_once(place: Path) -> None:
 
 async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> None:
     table = ("postgres://warehouse:5432", "shop.public.orders")
-    with receiver() as endpoint:
-        async with inhabited(alone(place, endpoint.url)) as houses:
+    with run_receiver() as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
-            await equip(house)
-            intent = (await submit(house, step("plain/a"))).intent
-            start = (await house.ask(lambda its: its.start_output(StartRequest(intent, "plain/a")))).start
-            form = MaterializationRequest(intent, start, "plain/a", CODE, 1, "text/csv")
-            await house.ask(
+            await publish_automation_credential(house)
+            intent = (await submit_step(house, build_step_request("plain/a"))).intent
+            start = (
+                await house.call_api(lambda its: its.start_output(StartRequest(intent, "plain/a")))
+            ).start
+            form = MaterializationRequest(intent, start, "plain/a", CODE_DIGEST, 1, "text/csv")
+            await house.call_api(
                 lambda its: its.record_materialization(replace(form, dataset=DatasetLocation(*table)))
             )
-            await make(house, await submit(house, step("plain/b", "plain/a")), b"b")
-            _, made, read, _ = await events(endpoint, 4)
-            assert b"warehouse" not in await house.ask(lambda its: its.export_bundle("plain/b"), "reader")
-    assert names(made["outputs"]) == names(read["inputs"]) == [table]
-    assert names(made["outputs"][0]["facets"]["symlinks"]["identifiers"]) == [
+            await materialize_output(
+                house, await submit_step(house, build_step_request("plain/b", "plain/a")), b"b"
+            )
+            _, made, read, _ = await receive_events(endpoint, 4)
+            assert b"warehouse" not in await house.call_api(
+                lambda its: its.export_bundle("plain/b"), "reader"
+            )
+    assert list_dataset_names(made["outputs"]) == list_dataset_names(read["inputs"]) == [table]
+    assert list_dataset_names(made["outputs"][0]["facets"]["symlinks"]["identifiers"]) == [
         (f"comity://{NORTH}", "plain/a")
     ]
 
@@ -165,74 +199,80 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
 def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     """With the first version's place, the edge to the output stays while the next run works and when it fails."""
     table = DatasetLocation("duckdb:///daten/Süd 2.duckdb", "a.b")
-    with receiver() as endpoint, studies() as here:
-        north, _ = clinic_and_institute(here)
+    with run_receiver() as endpoint, run_study_harness() as here:
+        north, _ = create_clinic_and_institute(here)
         intent = north.step("patients").intent
         start = north.bridge.start_output(StartRequest(intent, "patients")).start
         north.bridge.record_materialization(
-            MaterializationRequest(intent, start, "patients", CODE, 1, "text/csv", dataset=table)
+            MaterializationRequest(intent, start, "patients", CODE_DIGEST, 1, "text/csv", dataset=table)
         )
         north.stop()
-        with_endpoint(NodeDirectory(north.home), endpoint.url)
+        configure_openlineage(NodeDirectory(north.home), endpoint.url)
         here.start(north)
-        form = north.form("patients")
+        form = north.build_step_request("patients")
         intent = north.bridge.submit_step(form).intent
         north.bridge.start_output(StartRequest(intent, "patients"))
         north.bridge.report_failure(FailureRequest(intent, form.run))
-        got = [checked(trio.run(endpoint.next)) for _ in range(2)]
-    assert kinds(got) == ["START patients", "FAIL patients"]
-    assert [names(each["outputs"]) for each in got] == [[("duckdb:///daten/S=C3=BCd=202.duckdb", "a.b")]] * 2
+        got = [validate_event(trio.run(endpoint.receive_json)) for _ in range(2)]
+    assert summarize_events(got) == ["START patients", "FAIL patients"]
+    assert [list_dataset_names(each["outputs"]) for each in got] == [
+        [("duckdb:///daten/S=C3=BCd=202.duckdb", "a.b")]
+    ] * 2
 
 
 def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
-    with receiver() as endpoint, studies() as here:
-        north, _ = clinic_and_institute(here)
+    with run_receiver() as endpoint, run_study_harness() as here:
+        north, _ = create_clinic_and_institute(here)
         north.stop()
-        with_endpoint(NodeDirectory(north.home), endpoint.url)
+        configure_openlineage(NodeDirectory(north.home), endpoint.url)
         here.start(north)
         north.comity("preview", "start", "pr-1", "--class", "data-steward")
         north.make("patients", credential="preview/pr-1")
         north.make("released", "patients", credential="preview/pr-1")
-        got = [checked(trio.run(endpoint.next)) for _ in range(6)]
+        got = [validate_event(trio.run(endpoint.receive_json)) for _ in range(6)]
     assert {each["name"] for event in got for each in event["inputs"]} == {"preview/pr-1:patients"}
 
 
 async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
-    with receiver() as endpoint:
-        async with inhabited(alone(place, endpoint.url)) as houses:
+    with run_receiver() as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
-            credential = await equip(house, realms=("preview/pr-1",))
-            await make(house, await submit(house, step("plain/a", credential=credential.id.hex())), b"a")
-            _, made = await events(endpoint, 2)
-    assert names(made["outputs"]) == [(f"comity://{NORTH}", "preview/pr-1:plain/a")]
+            credential = await publish_automation_credential(house, realms=("preview/pr-1",))
+            await materialize_output(
+                house,
+                await submit_step(house, build_step_request("plain/a", credential=credential.id.hex())),
+                b"a",
+            )
+            _, made = await receive_events(endpoint, 2)
+    assert list_dataset_names(made["outputs"]) == [(f"comity://{NORTH}", "preview/pr-1:plain/a")]
     assert made["job"]["name"] == "preview/pr-1:plain/a"
 
 
 async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
-    homes = found(place, (NORTH,))
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    homes = create_coalition(place, (NORTH,))
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         await plain(houses[NORTH], "old")
-    with receiver() as gone:
-        with_endpoint(homes[NORTH], gone.url)
-    async with inhabited(homes) as houses:
+    with run_receiver() as gone:
+        configure_openlineage(homes[NORTH], gone.url)
+    async with run_connected_nodes(homes) as houses:
         house = houses[NORTH]
         await plain(house, "a")
-        intent = (await submit(house, step("plain/fails"))).intent
-        await house.ask(lambda its: its.start_output(StartRequest(intent, "plain/fails")))
-        await house.ask(lambda its: its.report_failure(FailureRequest(intent, "run-1")))
+        intent = (await submit_step(house, build_step_request("plain/fails"))).intent
+        await house.call_api(lambda its: its.start_output(StartRequest(intent, "plain/fails")))
+        await house.call_api(lambda its: its.report_failure(FailureRequest(intent, "run-1")))
         await plain(house, *"bcdefgh")
-    with receiver(503, 429, 401, 404, 500) as endpoint:
-        with_endpoint(homes[NORTH], endpoint.url)
-        async with inhabited(homes) as houses:
+    with run_receiver(503, 429, 401, 404, 500) as endpoint:
+        configure_openlineage(homes[NORTH], endpoint.url)
+        async with run_connected_nodes(homes) as houses:
             wanted = [*whole("a"), "START plain/fails", "FAIL plain/fails", *whole(*"bcdefgh")]
-            assert kinds(await events(endpoint, len(wanted))) == wanted
+            assert summarize_events(await receive_events(endpoint, len(wanted))) == wanted
             # Once a later event has arrived, the position after the earlier events is stored.
-            await submit(houses[NORTH], step("forbidden/a"))
-            await events(endpoint, 2)
-        async with inhabited(homes) as houses:
+            await submit_step(houses[NORTH], build_step_request("forbidden/a"))
+            await receive_events(endpoint, 2)
+        async with run_connected_nodes(homes) as houses:
             await plain(houses[NORTH], "i")
-            while (kind := kinds(await events(endpoint, 1))[0]) != "START plain/i":
+            while (kind := summarize_events(await receive_events(endpoint, 1))[0]) != "START plain/i":
                 assert "forbidden" in kind
 
 
@@ -241,22 +281,22 @@ async def test_a_refused_event_does_not_block_the_others(
     place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"{SENDER}.REFUSALS_MAX", 3)
-    with receiver(503, 503, 503, *statuses) as endpoint:
-        async with inhabited(alone(place, endpoint.url)) as houses:
-            await equip(houses[NORTH])
+    with run_receiver(503, 503, 503, *statuses) as endpoint:
+        async with run_connected_nodes(alone(place, endpoint.url)) as houses:
+            await publish_automation_credential(houses[NORTH])
             await plain(houses[NORTH], "a", "b")
-            assert kinds(await events(endpoint, 3)) == whole("a", "b")[1:]
+            assert summarize_events(await receive_events(endpoint, 3)) == whole("a", "b")[1:]
         assert endpoint.asked == 6 + len(statuses)
 
 
 async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORD_BATCH_SIZE", 8)
-    with receiver() as gone:
+    with run_receiver() as gone:
         homes = alone(place, gone.url)
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         for name in "abc":
-            await submit(houses[NORTH], step(f"forbidden/{name}"))
+            await submit_step(houses[NORTH], build_step_request(f"forbidden/{name}"))
         await plain(houses[NORTH], "a", "b")
     with closing(sqlite3.connect(homes[NORTH].store)) as store, store:
         # The last refusal stays without its intent.
@@ -264,28 +304,30 @@ async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.M
             "DELETE FROM records WHERE log = 'execution'"
             " AND row < (SELECT max(row) FROM records WHERE kind = 'refusal')"
         )
-    with receiver() as endpoint:
-        with_endpoint(homes[NORTH], endpoint.url)
-        async with inhabited(homes) as houses:
+    with run_receiver() as endpoint:
+        configure_openlineage(homes[NORTH], endpoint.url)
+        async with run_connected_nodes(homes) as houses:
             await plain(houses[NORTH], "c")
-            assert kinds(await events(endpoint, 6)) == whole(*"abc")
+            assert summarize_events(await receive_events(endpoint, 6)) == whole(*"abc")
 
 
 def test_each_coalition_sends_its_own_decision() -> None:
-    with receiver() as endpoint, studies() as here:
-        north, _ = clinic_and_institute(here)
+    with run_receiver() as endpoint, run_study_harness() as here:
+        north, _ = create_clinic_and_institute(here)
         north.stop()
-        with_endpoint(NodeDirectory(north.home), endpoint.url)
+        configure_openlineage(NodeDirectory(north.home), endpoint.url)
         here.start(north)
         north.make("patients")
         north.make("released", "patients")
-        got = [checked(trio.run(endpoint.next)) for _ in range(6)]
-    made = {each["job"]["namespace"]: each for each in got if kinds([each]) == ["COMPLETE released"]}
-    assert {name: len(governance(each)["votes"]) for name, each in made.items()} == {
+        got = [validate_event(trio.run(endpoint.receive_json)) for _ in range(6)]
+    made = {
+        each["job"]["namespace"]: each for each in got if summarize_events([each]) == ["COMPLETE released"]
+    }
+    assert {name: len(get_governance_facet(each)["votes"]) for name, each in made.items()} == {
         f"{north.name}/home": 1,
         f"{north.name}/study": 2,
     }
-    assert {tuple(names(each["inputs"])) for each in made.values()} == {
+    assert {tuple(list_dataset_names(each["inputs"])) for each in made.values()} == {
         ((f"comity://{north.name}", "patients"),)
     }
 

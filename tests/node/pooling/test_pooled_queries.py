@@ -16,9 +16,20 @@ from comity.protocol.pooling.aggregates import PADDED_SIZE
 from comity.protocol.pooling.files import AggregatesFile, decode_pooled_proof
 from comity.protocol.pooling.records import PooledQuery
 from comity.protocol.serialization.body_decoding import decode_body
-from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
-from scripted import copy
-from studies import INSTITUTE, NORTH, SOUTH, eventually, studies
+from pooling_study import (
+    TERMS,
+    TOTAL_SQL,
+    WARDS_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_officer_options,
+    create_pooling_study,
+    get_latest_question,
+    get_roots_path,
+    offer_table,
+)
+from script_clinic import run_copy_step
+from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness, wait_until_truthy
 
 pytestmark = pytest.mark.xdist_group("pooled_queries")
 TABLES = [f"visits_{number}" for number in range(20)]
@@ -29,8 +40,8 @@ WAITS = 75
 def members():
     checked = TERMS.format("checked") + f'approval = "officer"\naskers = ["{INSTITUTE}"]\n'
     stays = '[[tables]]\nname = "stays"\nperson = "id"\nkeys = { town = "text", day = "date" }\n'
-    with studies() as here:
-        yield study(here, terms(*TABLES) + checked + stays)
+    with run_study_harness() as here:
+        yield create_pooling_study(here, build_pooling_policy(*TABLES) + checked + stays)
 
 
 @pytest.fixture
@@ -42,10 +53,10 @@ def table(members):
 def pooled(members):
     """A question that both clinics have answered: its table, the result, and the file of the proof."""
     (institute, north, south), table = members, TABLES.pop()
-    offer(north, institute, table, visits(east=40, icu=30))
-    offer(south, institute, table, visits(east=20, icu=4, burns=3))
+    offer_table(north, institute, table, build_visits_table(east=40, icu=30))
+    offer_table(south, institute, table, build_visits_table(east=20, icu=4, burns=3))
     proof = institute.home.parent / "wards.proof"
-    return table, institute.comity("pool", WARDS.format(table), "--proof", proof), proof
+    return table, institute.comity("pool", WARDS_SQL.format(table), "--proof", proof), proof
 
 
 def test_a_small_group_stays_and_the_count_is_a_range(pooled):
@@ -69,9 +80,9 @@ def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
 
 @pytest.mark.slow
 def test_the_records_tell_nothing_of_the_table(members, pooled):
-    records = members[0].records("study")
+    records = members[0].list_records("study")
     versions = [
-        decode_body(record, MaterializationRecord) for record in members[1].records("home", "actuation")
+        decode_body(record, MaterializationRecord) for record in members[1].list_records("home", "actuation")
     ]
     assert {(made.content.size, made.content.rows, made.content.salted) for made in versions} == {
         (PADDED_SIZE, 0, True)
@@ -89,7 +100,7 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
 def test_the_proof_and_a_fingerprint_are_enough(members, pooled):
     def verify(coalition):
         digits = members[1].comity("coalition", "roots", "--coalition", coalition)["fingerprint"]
-        return command_line.comity(
+        return command_line.run_comity(
             "verify", pooled[2], "--fingerprint", digits[:32], "--json", status=None
         ).json
 
@@ -98,7 +109,9 @@ def test_the_proof_and_a_fingerprint_are_enough(members, pooled):
 
 
 def checked_proof(members, proof, *words, status=0):
-    return command_line.comity("verify", proof, "--roots", roots(members[0]), *words, status=status)
+    return command_line.run_comity(
+        "verify", proof, "--roots", get_roots_path(members[0]), *words, status=status
+    )
 
 
 def test_a_stranger_pools_the_answers_again(members, pooled):
@@ -146,36 +159,40 @@ def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
 @pytest.mark.slow
 def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, tmp_path):
     place = {"home": members[0].home, "store": tmp_path}
-    frame = comity.pool(WARDS.format(pooled[0]), asset="wards", by_site=True, **place)
+    frame = comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", by_site=True, **place)
     assert frame.attrs["question"] == pooled[1]["question"]
     assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
-    copy("wards", "paper", **place)
+    run_copy_step("wards", "paper", **place)
     assert members[0].version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
 
 
 def test_an_asset_that_no_policy_covers_would_lose_its_owners(members, pooled, tmp_path):
     with pytest.raises(comity.ConfigError, match="No policy is enforced"):
-        comity.pool(WARDS.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
+        comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
 
 
 @pytest.mark.slow
 def test_several_programs_pool_one_question_at_once(members, pooled):
     with ThreadPoolExecutor() as threads:
-        frames = threads.map(lambda _: comity.pool(WARDS.format(pooled[0]), home=members[0].home), range(3))
+        frames = threads.map(
+            lambda _: comity.pool(WARDS_SQL.format(pooled[0]), home=members[0].home), range(3)
+        )
         assert len({frame.attrs["version"] for frame in frames}) == 3
 
 
 def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
-    institute, sql = members[0], WARDS.format(pooled[0])
+    institute, sql = members[0], WARDS_SQL.format(pooled[0])
     assert (
         institute.comity("pool", sql, "--sites", NORTH, "--out", tmp_path / "a.csv")["question"]
         != pooled[1]["question"]
     )
     assert list(pd.read_csv(tmp_path / "a.csv").patients) == [40, 30]
-    before = len(institute.records("study", "question"))
-    assert "Each site would run" in institute.says("pool", TOTAL.format(pooled[0]), "--explain")
-    assert "The query was not sent" in institute.says("pool", f"SELECT max(days) FROM {pooled[0]}", status=2)
-    assert len(institute.records("study", "question")) == before
+    before = len(institute.list_records("study", "question"))
+    assert "Each site would run" in institute.run_for_output("pool", TOTAL_SQL.format(pooled[0]), "--explain")
+    assert "The query was not sent" in institute.run_for_output(
+        "pool", f"SELECT max(days) FROM {pooled[0]}", status=2
+    )
+    assert len(institute.list_records("study", "question")) == before
 
 
 def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypatch):
@@ -185,7 +202,9 @@ def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypa
     assert (
         pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH, other)).file is None
     )
-    assert not north.bridge.check_release(ReleaseRequest(asked(north, pooled[0])["answer"], SOUTH)).allowed
+    assert not north.bridge.check_release(
+        ReleaseRequest(get_latest_question(north, pooled[0])["answer"], SOUTH)
+    ).allowed
     with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH))
     monkeypatch.setattr(
@@ -200,7 +219,7 @@ def test_a_site_compiles_the_question_itself(members, pooled):
     question = pool_client.submit_query(
         members[0].bridge, PooledQueryRequest(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
     )
-    eventually(
+    wait_until_truthy(
         lambda: (
             pool_client.fetch_site_response(members[0].bridge, CollectRequest(question.question, NORTH)).state
             == "declined"
@@ -218,36 +237,43 @@ def test_verify_calls_no_binned_median_exact(members, pooled, tmp_path):
 
 def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
     institute, north, _ = members
-    own = visits(east=20).drop(columns="age").rename(columns={"days": "Tage"}).replace({"female": "F"})
+    own = (
+        build_visits_table(east=20)
+        .drop(columns="age")
+        .rename(columns={"days": "Tage"})
+        .replace({"female": "F"})
+    )
     own.to_csv(file := tmp_path / "own.csv", index=False)
-    told = north.says("offer", file, "--as", table, status=1)
+    told = north.run_for_output("offer", file, "--as", table, status=1)
     assert all(flag in told for flag in ("--value sex:F=female", "--without age", "--column days="))
-    offer(
+    offer_table(
         north, institute, table, file, "--value", "sex:F=female", "--without", "age", "--column", "days=Tage"
     )
-    assert "--column days=Tage --value sex:F=female" in north.says("offer")
+    assert "--column days=Tage --value sex:F=female" in north.run_for_output("offer")
     by_sex = f"SELECT sex, count(*) AS visits FROM {table} GROUP BY 1"
     assert [(row["sex"], row["visits"]) for row in institute.comity("pool", by_sex)["rows"]] == [
         ("female", 20),
         ("male", 20),
     ]
-    assert "does not offer column age" in institute.says("pool", by_sex.replace("sex", "age"), status=WAITS)
+    assert "does not offer column age" in institute.run_for_output(
+        "pool", by_sex.replace("sex", "age"), status=WAITS
+    )
 
     own.replace({"male": "zq-new"}).to_csv(file, index=False)
-    assert "zq-new" in north.says("offer")
-    told = institute.says("pool", by_sex, status=WAITS)
+    assert "zq-new" in north.run_for_output("offer")
+    told = institute.run_for_output("pool", by_sex, status=WAITS)
     assert (f"{NORTH} has declined" in told, "zq-new" in told) == (True, False)
 
 
 @pytest.mark.slow
 def test_a_site_is_stricter_and_withdraws(members, table):
     institute, north, south = members
-    offer(south, institute, table, visits(east=10))
-    file = offer(
+    offer_table(south, institute, table, build_visits_table(east=10))
+    file = offer_table(
         north,
         institute,
         table,
-        visits(east=20, icu=9),
+        build_visits_table(east=20, icu=9),
         "--min-group-size",
         10,
         "--per-day",
@@ -255,19 +281,19 @@ def test_a_site_is_stricter_and_withdraws(members, table):
         "--asker",
         INSTITUTE,
     )
-    assert "can raise this minimum but not lower it" in north.says(
+    assert "can raise this minimum but not lower it" in north.run_for_output(
         "offer", file, "--as", table, "--min-group-size", 3, status=1
     )
-    result = institute.comity("pool", WARDS.format(table))
+    result = institute.comity("pool", WARDS_SQL.format(table))
     assert [row["ward"] for row in result["rows"]] == ["east"]
-    assert "daily query limit" in institute.says("pool", TOTAL.format(table), status=WAITS)
-    eventually(
+    assert "daily query limit" in institute.run_for_output("pool", TOTAL_SQL.format(table), status=WAITS)
+    wait_until_truthy(
         lambda: (
             f"offer does not allow queries from {SOUTH}"
-            in south.says("pool", TOTAL.format(table), status=None)
+            in south.run_for_output("pool", TOTAL_SQL.format(table), status=None)
         )
     )
-    assert south.comity("pool", TOTAL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
+    assert south.comity("pool", TOTAL_SQL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
     north.comity("offer", "--withdraw", table)
     assert (
         pool_client.fetch_site_response(institute.bridge, CollectRequest(result["question"], NORTH)).state
@@ -278,9 +304,9 @@ def test_a_site_is_stricter_and_withdraws(members, table):
 @pytest.mark.slow
 def test_an_answer_waits_for_its_officer(members, table):
     institute, north, south = members
-    file = offer(north, institute, table, visits(east=40), "--approval", "officer")
-    offer(south, institute, table, visits(east=20))
-    sql, person = WARDS.format(table), officer(north)
+    file = offer_table(north, institute, table, build_visits_table(east=40), "--approval", "officer")
+    offer_table(south, institute, table, build_visits_table(east=20))
+    sql, person = WARDS_SQL.format(table), create_officer_options(north)
     assert institute.comity("pool", sql, status=WAITS)["sites"] == {NORTH: "waits", SOUTH: "answered"}
     (row,) = institute.comity("pool", sql, "--partial")["rows"]
     assert (row["patients"], row["patients_low"], row["patients_high"], row["exact"]) == (
@@ -290,14 +316,14 @@ def test_an_answer_waits_for_its_officer(members, table):
         False,
     )
 
-    answer = asked(north, table)
+    answer = get_latest_question(north, table)
     assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
     with pytest.raises(NodeError, match="has not been sent"):
         pool_client.get_aggregates(north.reader(), answer["answer"])
     (part,) = north.comity("release", "show", answer["answer_asset"], *person)["parts"]
     assert [row[:2] for row in part["rows"]] == [["east", "40"]]
     # New rows do not replace the answer that the officer has seen.
-    visits(east=50).to_csv(file, index=False)
+    build_visits_table(east=50).to_csv(file, index=False)
     north.comity("release", "approve", answer["answer_asset"], "--to", INSTITUTE, "--yes", *person)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 60
     assert institute.comity("pool", sql, status=WAITS)["sites"][NORTH] == "waits"
@@ -306,19 +332,28 @@ def test_an_answer_waits_for_its_officer(members, table):
 @pytest.mark.slow
 def test_a_decline_stands(members):
     institute, north, south = members
-    file, sql = offer(north, institute, "checked", visits(east=40)), TOTAL.format("checked")
+    file, sql = (
+        offer_table(north, institute, "checked", build_visits_table(east=40)),
+        TOTAL_SQL.format("checked"),
+    )
     institute.comity("pool", sql, status=WAITS)
-    assert f"allows queries only from {INSTITUTE}" in south.says("pool", sql, status=1)
+    assert f"allows queries only from {INSTITUTE}" in south.run_for_output("pool", sql, status=1)
     with pytest.MonkeyPatch.context() as other_client:
         other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq-reason")
-        decline = ("release", "decline", asked(north, "checked")["answer_asset"], "--yes", *officer(north))
-        assert "the requester can read it" in north.says(*decline, status=1)
+        decline = (
+            "release",
+            "decline",
+            get_latest_question(north, "checked")["answer_asset"],
+            "--yes",
+            *create_officer_options(north),
+        )
+        assert "the requester can read it" in north.run_for_output(*decline, status=1)
     north.comity(*decline, "--reason", "zq-reason")
-    visits(east=50).to_csv(file, index=False)
-    offer(north, institute, "checked", file)
-    told = institute.says("pool", sql, status=WAITS)
+    build_visits_table(east=50).to_csv(file, index=False)
+    offer_table(north, institute, "checked", file)
+    told = institute.run_for_output("pool", sql, status=WAITS)
     assert (f"{NORTH} has declined" in told, "zq-reason" in told) == (True, False)
-    bodies = map(decode_body, north.records("study", "observation"))
+    bodies = map(decode_body, north.list_records("study", "observation"))
     reasons = [body.parameters["reason"] for body in bodies if body.claim == "copy_declined"]
     assert reasons == ["no reason is given"]
 
@@ -326,8 +361,11 @@ def test_a_decline_stands(members):
 @pytest.mark.slow
 def test_two_approved_answers_are_compared_when_they_leave(members, table):
     institute, north, _ = members
-    offer(north, institute, table, visits(east=60), "--approval", "officer")
-    questions, person = [f"{TOTAL.format(table)} WHERE age < {end}" for end in (61, 60)], officer(north)
+    offer_table(north, institute, table, build_visits_table(east=60), "--approval", "officer")
+    questions, person = (
+        [f"{TOTAL_SQL.format(table)} WHERE age < {end}" for end in (61, 60)],
+        create_officer_options(north),
+    )
     for sql in questions:
         institute.comity("pool", sql, status=WAITS)
     for question in north.comity("offer")["questions"]:
@@ -340,46 +378,57 @@ def test_two_approved_answers_are_compared_when_they_leave(members, table):
 @pytest.mark.slow
 def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members, table):
     institute, north, _ = members
-    offer(north, institute, table, visits(east=40))
-    sql = TOTAL.format(table)
+    offer_table(north, institute, table, build_visits_table(east=40))
+    sql = TOTAL_SQL.format(table)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 40
     north.comity("offer", "--withdraw", table)
-    offer(north, institute, table, visits(east=41))
+    offer_table(north, institute, table, build_visits_table(east=41))
     result = institute.comity("pool", sql)
     assert (result["rows"][0]["patients"], result["rows"][0]["days"]) == (None, None)
     assert "earlier query" in str(result["notes"])
     let_go = ("offer", "--let-go", result["question"], "--yes")
-    assert "or even a single person" in north.says(*let_go[:-1], *officer(north), status=2)
-    assert "who can approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
-    north.comity(*let_go, *officer(north))
+    assert "or even a single person" in north.run_for_output(
+        *let_go[:-1], *create_officer_options(north), status=2
+    )
+    assert "who can approve" in north.run_for_output(
+        *let_go, *create_officer_options(north, action="materialize"), status=1
+    )
+    north.comity(*let_go, *create_officer_options(north))
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
 
 
 @pytest.mark.slow
 def test_new_rows_wait_for_the_next_data_cut(members, table):
     institute, north, _ = members
-    file, sql = offer(north, institute, table, visits(east=40).assign(age=None), "--cut"), TOTAL.format(table)
-    assert "Column age is empty" in north.says("offer")
+    file, sql = (
+        offer_table(north, institute, table, build_visits_table(east=40).assign(age=None), "--cut"),
+        TOTAL_SQL.format(table),
+    )
+    assert "Column age is empty" in north.run_for_output("offer")
     first = institute.comity("pool", sql)
-    visits(east=50).to_csv(file, index=False)
+    build_visits_table(east=50).to_csv(file, index=False)
     assert institute.comity("pool", sql + " WHERE sex IS NOT NULL")["rows"] == first["rows"]
     listed = next(own for own in north.comity("offer")["offers"] if own["table"] == table)
     assert (listed["waiting_rows"], listed["figures_held"]["sums of days"]) == (20, 1)
     assert f"Data cut: {NORTH} on" in " ".join(first["notes"])
-    visits(east=50).assign(sex=lambda rows: rows.sex.where(rows.age != 69)).to_csv(file, index=False)
-    renewed = north.says("offer", file, "--as", table, "--cut")
+    build_visits_table(east=50).assign(sex=lambda rows: rows.sex.where(rows.age != 69)).to_csv(
+        file, index=False
+    )
+    renewed = north.run_for_output("offer", file, "--as", table, "--cut")
     assert ("may have to withhold half" in renewed, "fewer than 5 people: sex." in renewed) == (True, True)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
     stricter = ("--cut", "--min-group-size", "9", "--approval", "officer")
     north.comity("offer", file, "--as", table, *stricter)
-    assert "used --approval officer --min-group-size 9, but" in north.says(
+    assert "used --approval officer --min-group-size 9, but" in north.run_for_output(
         "offer", file, "--as", table, "--cut"
     )
 
-    offers = (body for body in map(decode_body, north.records("study", "offer")) if body.table == table)
+    offers = (body for body in map(decode_body, north.list_records("study", "offer")) if body.table == table)
     next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()
-    assert f"{NORTH} has declined" in institute.says("pool", f"SELECT count(*) FROM {table}", status=WAITS)
-    assert "A data cut requires" in north.says("offer", file, "--as", table, "--cut", status=1)
+    assert f"{NORTH} has declined" in institute.run_for_output(
+        "pool", f"SELECT count(*) FROM {table}", status=WAITS
+    )
+    assert "A data cut requires" in north.run_for_output("offer", file, "--as", table, "--cut", status=1)
     north.comity("offer", "--accept-loss", table, "--yes")
     assert institute.comity("pool", f"SELECT count(*) AS n FROM {table}")["rows"][0]["n"] == 100
 
@@ -391,25 +440,25 @@ def test_a_site_hears_of_the_code_page_and_the_zone_and_can_name_others(members,
     file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")
     question = "SELECT town, year(day) AS year, count(*) AS n FROM stays GROUP BY ALL ORDER BY year"
     monkeypatch.setenv("TZ", "America/New_York")
-    assert "assumed that it is cp1252" in north.says("offer", file, status=1)
-    offer(north, institute, "stays", file, "--column", "day=dŸa")
-    assert "assumed that it is cp1252" in north.says("offer")
-    assert "converted to dates in the America/New_York time zone" in north.says("offer")
+    assert "assumed that it is cp1252" in north.run_for_output("offer", file, status=1)
+    offer_table(north, institute, "stays", file, "--column", "day=dŸa")
+    assert "assumed that it is cp1252" in north.run_for_output("offer")
+    assert "converted to dates in the America/New_York time zone" in north.run_for_output("offer")
     assert [(row["town"], row["n"]) for row in institute.comity("pool", question)["rows"]] == [("£ódŸ", 20)]
 
-    assert "time zone 'Berlin' is not available" in north.says(
+    assert "time zone 'Berlin' is not available" in north.run_for_output(
         "offer", file, "--time-zone", "Berlin", status=1
     )
-    assert "name of a text encoding" in north.says("offer", file, "--encoding", "polish", status=1)
+    assert "name of a text encoding" in north.run_for_output("offer", file, "--encoding", "polish", status=1)
     options = ("--column", "day=dźa", "--encoding", "cp1250", "--time-zone", "Europe/Berlin")
-    offer(north, institute, "stays", file, *options)
-    listed = north.says("offer")
+    offer_table(north, institute, "stays", file, *options)
+    listed = north.run_for_output("offer")
     assert ("assumed" in listed, "Earlier responses used dates in America/New_York" in listed) == (
         False,
         True,
     )
     north.comity("offer", "--accept-loss", "stays", "--yes")
     record = next(own for own in north.comity("offer")["offers"] if own["table"] == "stays")["entry"]["offer"]
-    eventually(lambda: record in str(institute.comity("pool", "--tables")))
+    wait_until_truthy(lambda: record in str(institute.comity("pool", "--tables")))
     rows = institute.comity("pool", question)["rows"]
     assert [(row["town"], row["year"], row["n"]) for row in rows] == [("Łódź", 2023, 12), ("Łódź", 2024, 8)]

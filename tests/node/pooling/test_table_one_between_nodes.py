@@ -13,25 +13,37 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.policy_editions import require_supported_policies
 from comity.node.coalition.table_terms import describe_table_terms
 from comity.protocol.decision_inputs.editions import Edition
-from pooling import asked, offer, officer, roots, study, terms, visits
-from studies import INSTITUTE, NORTH, SOUTH, studies
+from pooling_study import (
+    build_pooling_policy,
+    build_visits_table,
+    create_officer_options,
+    create_pooling_study,
+    get_latest_question,
+    get_roots_path,
+    offer_table,
+)
+from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness
 
-POLICY = terms("visits").replace("9] }", "9], edges = [7] }")
+POLICY = build_pooling_policy("visits").replace("9] }", "9], edges = [7] }")
 
 
 @pytest.mark.slow
 def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
-    with studies() as here:
-        institute, north, south = study(here, POLICY)
-        offer(north, institute, "visits", visits(east=40, icu=30), "--approval", "officer", "--cut")
-        offer(south, institute, "visits", visits(east=20, icu=10), "--without", "age")
+    with run_study_harness() as here:
+        institute, north, south = create_pooling_study(here, POLICY)
+        offer_table(
+            north, institute, "visits", build_visits_table(east=40, icu=30), "--approval", "officer", "--cut"
+        )
+        offer_table(south, institute, "visits", build_visits_table(east=20, icu=10), "--without", "age")
         describe = ("pool", "--describe", "visits", "--by", "sex")
-        assert "age was omitted" in institute.says(*describe, "--explain")
-        assert "cannot be broken down by site" in institute.says(*describe, "--by-site", status=2)
-        assert "apply only with `describe`" in institute.says("pool", "SELECT 1", "--by", "sex", status=2)
+        assert "age was omitted" in institute.run_for_output(*describe, "--explain")
+        assert "cannot be broken down by site" in institute.run_for_output(*describe, "--by-site", status=2)
+        assert "apply only with `describe`" in institute.run_for_output(
+            "pool", "SELECT 1", "--by", "sex", status=2
+        )
         assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
 
-        asset, person = asked(north, "visits")["answer_asset"], officer(north)
+        asset, person = get_latest_question(north, "visits")["answer_asset"], create_officer_options(north)
         seen, bins = north.comity("release", "show", asset, *person)["parts"]
         assert [row[:2] for row in bins["rows"]] == [
             ["bins of days", group] for group in ("all", "female", "male")
@@ -46,12 +58,14 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
 
         cut = f"Data cut: {NORTH} on {result['cuts'][NORTH]}"
         assert cut in note[0]
-        verified = command_line.comity("verify", tmp_path / "t.proof", "--roots", roots(institute)).output
+        verified = command_line.run_comity(
+            "verify", tmp_path / "t.proof", "--roots", get_roots_path(institute)
+        ).output
         assert (cut in verified, "80 (40.0%)" in verified, "bins of" in verified) == (True, True, False)
         page = pool_client.get_aggregates(institute.reader(), result["version"])
         assert [[cell.text for cell in row[:-1]] for row in page.rows[: len(paper) - 1]] == paper[1:]
         assert cut in page.notes[0]
-        assert result["cuts"][NORTH] in institute.says("pool", "--tables")
+        assert result["cuts"][NORTH] in institute.run_for_output("pool", "--tables")
 
         place = {"home": institute.home, "store": tmp_path, "sites": [SOUTH]}
         frame = comity.pool(describe="visits", columns=["days"], asset="table_one", **place)
@@ -71,7 +85,7 @@ def test_edges_are_named_in_words_and_need_the_sixth_edition(tmp_path):
         in describe_table_terms(source.policy.tables[0])[-1]
     )
     fifth = [engine for engine, edition in ENGINES.items() if edition == Edition.FIFTH]
-    require_supported_policies([written(terms("visits"))], fifth)
+    require_supported_policies([written(build_pooling_policy("visits"))], fifth)
     with pytest.raises(comity.ConfigError, match="uses `edges`"):
         require_supported_policies([source], fifth)
     for wrong, advice in (("[7, 3]", "ascending order"), (str(list(range(9))), "at most 8")):

@@ -19,8 +19,8 @@ from comity.node.store.state_rows import CosignedCheckpointRow
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
+from dummy_records import COALITION, KEY, build_dummy_record
 from memory_store import MemoryStore
-from said import COALITION, KEY, say
 
 OTHER_COALITION = sha256(b"another coalition")
 X, Y, Z = (sha256(bytes([i])) for i in range(3))
@@ -52,21 +52,29 @@ def without_body(record: SignedRecord) -> SignedRecord:
 
 
 def test_records_come_back_as_they_were_signed(store: Store) -> None:
-    records = [say("vote", "a", subject=[X]), say("credential", "b"), without_body(say("permit", "c"))]
+    records = [
+        build_dummy_record("vote", "a", subject=[X]),
+        build_dummy_record("credential", "b"),
+        without_body(build_dummy_record("permit", "c")),
+    ]
     store.put(records)
     assert [r.to_bytes() for r in store.get(ids(records))] == [r.to_bytes() for r in records]
     assert store.get(ids(records)) == records
 
 
 def test_get_answers_in_the_order_asked_for_and_leaves_out_what_is_not_held(store: Store) -> None:
-    first, second, absent = say("vote", "1"), say("vote", "2"), say("vote", "3")
+    first, second, absent = (
+        build_dummy_record("vote", "1"),
+        build_dummy_record("vote", "2"),
+        build_dummy_record("vote", "3"),
+    )
     store.put([first, second])
     assert store.get([second.id, absent.id, first.id]) == [second, first]
     assert store.find_existing_ids([second.id, absent.id, first.id]) == {first.id, second.id}
 
 
 def test_putting_twice_is_putting_once(store: Store) -> None:
-    record, other = say("credential", "1", subject=[X]), say("credential", "2")
+    record, other = build_dummy_record("credential", "1", subject=[X]), build_dummy_record("credential", "2")
     assert store.put([record]) == (record.id,)
     assert store.put([record, other, other]) == (other.id,)
     assert store.find_by_subject(X) == [record]
@@ -76,8 +84,11 @@ def test_putting_twice_is_putting_once(store: Store) -> None:
 def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> None:
     other = SigningKey.from_seed(b"\x09" * 32)
     store.node_keys = frozenset({KEY.key_id})
-    sent_back, submitted = say("vote"), say("credential", key=other)
-    revocation, foreign = say("revocation", key=other, subject=[X]), say("vote", key=other)
+    sent_back, submitted = build_dummy_record("vote"), build_dummy_record("credential", key=other)
+    revocation, foreign = (
+        build_dummy_record("revocation", key=other, subject=[X]),
+        build_dummy_record("vote", key=other),
+    )
     store.put([foreign, submitted, sent_back, revocation])
     for _ in range(2):
         store.put([revocation, sent_back, submitted], own=True)
@@ -91,9 +102,9 @@ def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> 
 
 def test_a_batch_that_fails_leaves_no_gap_between_leaves(store: Store) -> None:
     with failing_batch(store):
-        store.put([say("vote", "1")], own=True)
-    store.put([say("vote", "2")], own=True)
-    assert (store.count_leaves(), store.read_leaves(0, 1)) == (1, [say("vote", "2").id])
+        store.put([build_dummy_record("vote", "1")], own=True)
+    store.put([build_dummy_record("vote", "2")], own=True)
+    assert (store.count_leaves(), store.read_leaves(0, 1)) == (1, [build_dummy_record("vote", "2").id])
 
 
 def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
@@ -110,7 +121,7 @@ def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
 
 
 def test_the_first_copy_stays(store: Store) -> None:
-    record = say("credential", "1")
+    record = build_dummy_record("credential", "1")
     copy = add_signature(record, SigningKey.from_seed(b"\x09" * 32))
     assert copy.id == record.id
     store.put([record])
@@ -119,14 +130,21 @@ def test_the_first_copy_stays(store: Store) -> None:
 
 
 def test_a_body_that_was_left_out_is_taken_from_a_later_copy(store: Store) -> None:
-    record = say("vote", "1")
+    record = build_dummy_record("vote", "1")
     store.put([without_body(record)])
     assert store.put([record]) == ()
     assert store.get([record.id]) == [record]
 
 
 def test_ids_are_found_by_their_bounds(store: Store) -> None:
-    records = sorted((say("vote", "1"), say("permit", "2"), say("credential", "3")), key=lambda r: r.id)
+    records = sorted(
+        (
+            build_dummy_record("vote", "1"),
+            build_dummy_record("permit", "2"),
+            build_dummy_record("credential", "3"),
+        ),
+        key=lambda r: r.id,
+    )
     store.put(records)
     first, second, third = ((record.id, record.header.kind) for record in records)
     assert store.list_ids_in_range(bytes(32), b"\xff" * 32, 9) == [first, second, third]
@@ -137,8 +155,12 @@ def test_ids_are_found_by_their_bounds(store: Store) -> None:
 
 
 def test_about_finds_by_subject_and_kind(store: Store) -> None:
-    vote, permit, both = say("vote", subject=[X]), say("permit", subject=[X]), say("vote", subject=[X, Y])
-    store.put([vote, permit, both, say("vote", subject=[Z])])
+    vote, permit, both = (
+        build_dummy_record("vote", subject=[X]),
+        build_dummy_record("permit", subject=[X]),
+        build_dummy_record("vote", subject=[X, Y]),
+    )
+    store.put([vote, permit, both, build_dummy_record("vote", subject=[Z])])
     assert set(ids(store.find_by_subject(X))) == {vote.id, permit.id, both.id}
     assert set(ids(store.find_by_subject(X, "vote"))) == {vote.id, both.id}
     assert store.find_by_subject(Y) == [both]
@@ -147,16 +169,19 @@ def test_about_finds_by_subject_and_kind(store: Store) -> None:
 
 def test_about_leaves_out_what_speaks_against_where_only_work_is_wanted(store: Store) -> None:
     """Anybody may publish much of it; it must not push out of the answer what is asked for."""
-    vote, passed = say("vote", subject=[X]), say("observation", subject=[X], outcome="passed")
-    against = [say("observation", str(n), subject=[X], outcome="failed") for n in range(9)]
-    store.put([vote, *against, say("revocation", subject=[X]), passed])
+    vote, passed = (
+        build_dummy_record("vote", subject=[X]),
+        build_dummy_record("observation", subject=[X], outcome="passed"),
+    )
+    against = [build_dummy_record("observation", str(n), subject=[X], outcome="failed") for n in range(9)]
+    store.put([vote, *against, build_dummy_record("revocation", subject=[X]), passed])
     assert set(ids(store.find_by_subject(X, execution=True, limit=2))) == {vote.id, passed.id}
     assert store.find_by_subject(X, "observation", execution=True) == [passed]
     assert len(store.find_by_subject(X)) == 12
 
 
 def test_answers_do_not_depend_on_the_order_of_arrival(store: Store) -> None:
-    records = [say("vote", str(i), subject=[X], at=1_000 + i % 3) for i in range(20)]
+    records = [build_dummy_record("vote", str(i), subject=[X], at=1_000 + i % 3) for i in range(20)]
     random.Random(7).shuffle(records)
     store.put(records)
     assert ids(store.find_by_subject(X)) == sorted(ids(records))
@@ -166,7 +191,7 @@ def test_answers_do_not_depend_on_the_order_of_arrival(store: Store) -> None:
 
 def test_a_record_is_found_under_what_it_was_filed_under(store: Store) -> None:
     """Also under what no header can name, so that nobody else's record stands there."""
-    filed, other = say("vote", "1", subject=[X]), say("vote", "2")
+    filed, other = build_dummy_record("vote", "1", subject=[X]), build_dummy_record("vote", "2")
     under = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
     store.put([filed, other])
     for _ in range(2):
@@ -181,7 +206,7 @@ def test_a_record_is_found_under_what_it_was_filed_under(store: Store) -> None:
 
 
 def test_about_goes_on_behind_an_id(store: Store) -> None:
-    records = [say("vote", str(i), subject=[X]) for i in range(7)]
+    records = [build_dummy_record("vote", str(i), subject=[X]) for i in range(7)]
     store.put(records)
     pages = [store.find_by_subject(X, limit=3)]
     while pages[-1]:
@@ -191,8 +216,8 @@ def test_about_goes_on_behind_an_id(store: Store) -> None:
 
 
 def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store) -> None:
-    records = [say("permit", str(i), at=1_000 + i // 3) for i in range(9)]
-    store.put([*records, say("refusal", at=1_001)])
+    records = [build_dummy_record("permit", str(i), at=1_000 + i // 3) for i in range(9)]
+    store.put([*records, build_dummy_record("refusal", at=1_001)])
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
     found, before = list[SignedRecord](), None
     while page := store.find_by_kind("permit", before=before, limit=2):
@@ -209,12 +234,12 @@ def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store
 
 @pytest.mark.parametrize("kind", ["policy", "vote"])
 def test_of_kind_narrows_by_coalition_member_and_name(store: Store, kind: str) -> None:
-    plain = say(kind)
-    named = say(kind, name="main", number=1)
-    successor = say(kind, name="main", number=2)
-    foreign = say(kind, name="main", member="clinic-south.example")
-    elsewhere = say(kind, coalition=OTHER_COALITION)
-    store.put([plain, named, successor, foreign, elsewhere, say("permit", name="main")])
+    plain = build_dummy_record(kind)
+    named = build_dummy_record(kind, name="main", number=1)
+    successor = build_dummy_record(kind, name="main", number=2)
+    foreign = build_dummy_record(kind, name="main", member="clinic-south.example")
+    elsewhere = build_dummy_record(kind, coalition=OTHER_COALITION)
+    store.put([plain, named, successor, foreign, elsewhere, build_dummy_record("permit", name="main")])
     assert len(store.find_by_kind(kind)) == 5
     assert set(ids(store.find_by_kind(kind, coalition=COALITION))) == set(
         ids([plain, named, successor, foreign])
@@ -232,22 +257,22 @@ def test_of_kind_narrows_by_coalition_member_and_name(store: Store, kind: str) -
 
 
 def test_the_feed_has_what_everyone_needs_and_nothing_else(store: Store) -> None:
-    credential = say("credential", "1")
-    failed = say("observation", outcome="failed")
-    passed = say("observation", outcome="passed")
-    revoked = say("revocation", "1")
-    store.put([credential, say("vote"), passed, failed, say("intent"), revoked])
+    credential = build_dummy_record("credential", "1")
+    failed = build_dummy_record("observation", outcome="failed")
+    passed = build_dummy_record("observation", outcome="passed")
+    revoked = build_dummy_record("revocation", "1")
+    store.put([credential, build_dummy_record("vote"), passed, failed, build_dummy_record("intent"), revoked])
     page = store.read_feed_page(COALITION, 0, records_max=100, bytes_max=100_000)
     assert page.records == (credential, failed, revoked)
     assert (page.next, page.end) == (3, 3)
 
 
 def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None:
-    genesis = say("epoch", coalition=None)
+    genesis = build_dummy_record("epoch", coalition=None)
     ours, theirs, successor = (
-        say("policy"),
-        say("policy", coalition=OTHER_COALITION),
-        say("policy", coalition=genesis.id),
+        build_dummy_record("policy"),
+        build_dummy_record("policy", coalition=OTHER_COALITION),
+        build_dummy_record("policy", coalition=genesis.id),
     )
     store.put([ours, theirs, genesis, successor])
     pages = [
@@ -260,19 +285,19 @@ def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None
 
 
 def test_the_feed_is_read_in_pages(store: Store) -> None:
-    records = [say("credential", str(i)) for i in range(5)]
+    records = [build_dummy_record("credential", str(i)) for i in range(5)]
     store.put(records)
     first = store.read_feed_page(COALITION, 0, records_max=2, bytes_max=100_000)
     second = store.read_feed_page(COALITION, first.next, records_max=9, bytes_max=100_000)
     assert (first.records, second.records) == (tuple(records[:2]), tuple(records[2:]))
     assert (first.next, first.end, second.next) == (2, 5, 5)
-    late = say("credential", "late")
+    late = build_dummy_record("credential", "late")
     store.put([late])
     assert store.read_feed_page(COALITION, second.next, records_max=9, bytes_max=9).records == (late,)
 
 
 def test_a_page_of_the_feed_is_bounded_in_bytes_but_never_empty_in_vain(store: Store) -> None:
-    records = [say("credential", str(i) * 500) for i in range(4)]
+    records = [build_dummy_record("credential", str(i) * 500) for i in range(4)]
     store.put(records)
     size = len(records[0].to_bytes())
     assert len(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=2 * size).records) == 2
@@ -281,7 +306,7 @@ def test_a_page_of_the_feed_is_bounded_in_bytes_but_never_empty_in_vain(store: S
 
 
 def test_a_cursor_beyond_the_end_can_be_told(store: Store) -> None:
-    store.put([say("credential")])
+    store.put([build_dummy_record("credential")])
     page = store.read_feed_page(COALITION, 50, records_max=9, bytes_max=9)
     assert (page.records, page.next, page.end) == ((), 50, 1)
 
@@ -306,11 +331,11 @@ def test_cursors_are_kept_per_peer_and_coalition(store: Store) -> None:
 
 
 def test_own_logs_have_no_gap(store: Store) -> None:
-    votes = [say("vote", str(i)) for i in range(3)]
-    revoked = say("revocation")
-    elsewhere = say("vote", coalition=OTHER_COALITION)
+    votes = [build_dummy_record("vote", str(i)) for i in range(3)]
+    revoked = build_dummy_record("revocation")
+    elsewhere = build_dummy_record("vote", coalition=OTHER_COALITION)
     store.put([votes[0]], own=True)
-    store.put([say("vote", "of another")])
+    store.put([build_dummy_record("vote", "of another")])
     store.put([votes[1], revoked, elsewhere, votes[1], votes[2]], own=True)
     assert store.list_own_record_ids(COALITION, "execution") == ids(votes)
     assert store.list_own_record_ids(COALITION, "governance") == [revoked.id]
@@ -321,7 +346,7 @@ def test_own_logs_have_no_gap(store: Store) -> None:
 
 
 def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(store: Store) -> None:
-    record = say("vote")
+    record = build_dummy_record("vote")
     store.put([record])
     store.put([record], own=True)
     store.put([record], own=True)
@@ -329,7 +354,11 @@ def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(sto
 
 
 def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
-    kept, lost, last = say("credential", "kept"), say("credential", "lost"), say("credential", "last")
+    kept, lost, last = (
+        build_dummy_record("credential", "kept"),
+        build_dummy_record("credential", "lost"),
+        build_dummy_record("credential", "last"),
+    )
     store.put([kept], own=True)
     with failing_batch(store):
         store.put([lost], own=True)
@@ -354,7 +383,7 @@ ONCE: dict[str, Once] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ONCE)
 def test_the_first_word_stands(store: Store, kind: str) -> None:
-    first, second = say(kind, "yes", subject=[X]), say(kind, "no", subject=[X])
+    first, second = build_dummy_record(kind, "yes", subject=[X]), build_dummy_record(kind, "no", subject=[X])
     assert ONCE[kind](store, X, 5, first) is first
     assert ONCE[kind](store, X, 5, second) == first
     assert ONCE[kind](store, X, 5, first) == first
@@ -364,14 +393,19 @@ def test_the_first_word_stands(store: Store, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ONCE)
 def test_another_round_intent_or_coalition_is_another_word(store: Store, kind: str) -> None:
-    said = [say(kind, "1"), say(kind, "2"), say(kind, "3"), say(kind, "4", coalition=OTHER_COALITION)]
+    said = [
+        build_dummy_record(kind, "1"),
+        build_dummy_record(kind, "2"),
+        build_dummy_record(kind, "3"),
+        build_dummy_record(kind, "4", coalition=OTHER_COALITION),
+    ]
     for (intent, t), record in zip([(X, 5), (X, 6), (Y, 5), (X, 5)], said, strict=True):
         assert ONCE[kind](store, intent, t, record) is record
     assert store.get(ids(said)) == said
 
 
 def test_a_start_is_of_one_output(store: Store) -> None:
-    said = [say("start", str(i)) for i in range(3)]
+    said = [build_dummy_record("start", str(i)) for i in range(3)]
     assert store.put_start_once(X, "a.example/b", "", 1, said[0]) is said[0]
     assert store.put_start_once(X, "a.example/b", "2026", 1, said[1]) is said[1]
     assert store.put_start_once(X, "a.example/c", "", 1, said[2]) is said[2]
@@ -379,7 +413,7 @@ def test_a_start_is_of_one_output(store: Store) -> None:
 
 
 def test_a_vote_and_an_ask_of_one_round_are_two_things(store: Store) -> None:
-    ask, vote = say("ask"), say("vote")
+    ask, vote = build_dummy_record("ask"), build_dummy_record("vote")
     assert store.put_vote_request_once(X, 5, ask) is ask
     assert store.put_vote_once(X, 5, vote) is vote
 
@@ -387,7 +421,7 @@ def test_a_vote_and_an_ask_of_one_round_are_two_things(store: Store) -> None:
 @pytest.mark.parametrize("kind", ONCE)
 def test_nothing_else_takes_the_place_of_a_vote_ask_or_start(store: Store, kind: str) -> None:
     with pytest.raises(LocalProtocolError, match="permit"):
-        ONCE[kind](store, X, 5, say("permit"))
+        ONCE[kind](store, X, 5, build_dummy_record("permit"))
     assert store.find_by_kind("permit") == []
 
 
@@ -399,7 +433,7 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
     def vote(name: str) -> None:
         for t in range(rounds):
             barrier.wait()
-            answers[name, t] = store.put_vote_once(X, t, say("vote", name, number=t)).id
+            answers[name, t] = store.put_vote_once(X, t, build_dummy_record("vote", name, number=t)).id
 
     threads = [threading.Thread(target=vote, args=(name,)) for name in ("yes", "no")]
     for thread in threads:
@@ -416,8 +450,8 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
 
 def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
     with failing_batch(store):
-        store.put([say("vote", "1", subject=[X])])
-        store.put_vote_once(X, 5, say("vote", "2"))
+        store.put([build_dummy_record("vote", "1", subject=[X])])
+        store.put_vote_once(X, 5, build_dummy_record("vote", "2"))
         store.set_cursor("north", COALITION, FeedCursor(b"n" * 16, 1))
         store.save_intent(intent_row(X))
         store.save_run(RunRow("run-1"))
@@ -432,13 +466,13 @@ def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
     assert store.get_run("run-1") is None
     assert store.list_heads("a.example/b") == []
     assert store.list_withheld(skip=0, limit=9) == []
-    other = say("vote", "3")
+    other = build_dummy_record("vote", "3")
     assert store.put_vote_once(X, 5, other) is other
 
 
 def test_a_batch_sees_what_it_wrote(store: Store) -> None:
     with store.open_batch(durable=True):
-        store.put([say("vote", subject=[X])])
+        store.put([build_dummy_record("vote", subject=[X])])
         assert len(store.find_by_subject(X)) == 1
         with store.open_batch():
             assert len(store.find_by_kind("vote")) == 1
@@ -447,12 +481,12 @@ def test_a_batch_sees_what_it_wrote(store: Store) -> None:
 
 def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
     def broken() -> Iterator[SignedRecord]:
-        yield say("vote", "1")
+        yield build_dummy_record("vote", "1")
         raise ZeroDivisionError
 
     def write_and_go_on() -> None:
         with store.open_batch():
-            store.put([say("vote", "2")])
+            store.put([build_dummy_record("vote", "2")])
             with pytest.raises(ZeroDivisionError):
                 store.put(broken())
 
@@ -463,7 +497,7 @@ def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
 
 def test_nothing_in_a_batch_is_more_durable_than_the_batch(store: Store) -> None:
     with pytest.raises(LocalProtocolError), store.open_batch():
-        store.put_start_once(X, "a.example/b", "", 1, say("start"))
+        store.put_start_once(X, "a.example/b", "", 1, build_dummy_record("start"))
     assert store.find_by_kind("start") == []
 
 
@@ -592,16 +626,16 @@ def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
 
 
 def test_a_closed_store_does_nothing(store: Store) -> None:
-    store.put([say("vote")])
+    store.put([build_dummy_record("vote")])
     store.close()
     store.close()
     calls: list[Callable[[], object]] = [
-        lambda: store.put([say("vote", "late")]),
+        lambda: store.put([build_dummy_record("vote", "late")]),
         lambda: store.get([X]),
         lambda: store.find_existing_ids([X]),
         lambda: store.find_by_kind("vote"),
         lambda: store.get_intent(X),
-        lambda: store.put_vote_once(X, 1, say("vote")),
+        lambda: store.put_vote_once(X, 1, build_dummy_record("vote")),
         store.checkpoint_wal,
     ]
     for call in calls:
@@ -612,12 +646,12 @@ def test_a_closed_store_does_nothing(store: Store) -> None:
 def test_a_store_is_not_closed_inside_of_a_batch(store: Store) -> None:
     with pytest.raises(LocalProtocolError, match=r"inside (of )?a batch"), store.open_batch():
         store.close()
-    store.put([say("vote")])
+    store.put([build_dummy_record("vote")])
     assert len(store.find_by_kind("vote")) == 1
 
 
 def test_maintenance_changes_nothing(store: Store) -> None:
-    records = [say("credential", str(i)) for i in range(50)]
+    records = [build_dummy_record("credential", str(i)) for i in range(50)]
     store.put(records)
     store.checkpoint_wal()
     assert store.get(ids(records)) == records

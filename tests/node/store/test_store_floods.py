@@ -14,8 +14,8 @@ from comity.node.store import queries
 from comity.node.store.queries import Store, find_subject_records_per_member
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, ObservationRow, WithheldRow
 from comity.protocol.serialization.identifiers import sha256
+from dummy_records import MEMBER, build_dummy_record
 from memory_store import MemoryStore
-from said import MEMBER, say
 
 X = sha256(b"spoken of")
 
@@ -29,9 +29,12 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 @pytest.mark.slow
 def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
     # The last of many by its id, behind more of somebody else's than one answer has.
-    word = max((say("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id)
+    word = max(
+        (build_dummy_record("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id
+    )
     flood = [
-        say("vote", f"much {n}", subject=[X], member="loud.example") for n in range(QUERY_ROWS_MAX + 200)
+        build_dummy_record("vote", f"much {n}", subject=[X], member="loud.example")
+        for n in range(QUERY_ROWS_MAX + 200)
     ]
     store.put([word, *flood])
     assert store.find_by_subject(X, member=MEMBER) == [word]
@@ -42,8 +45,8 @@ def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
 
 
 def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store: Store) -> None:
-    records = [say("vote", str(n), subject=[X]) for n in range(5)]
-    store.put([*records, say("vote", "of something else")])
+    records = [build_dummy_record("vote", str(n), subject=[X]) for n in range(5)]
+    store.put([*records, build_dummy_record("vote", "of something else")])
     store.index_under_subject(b"longer than any id of a record", records[3].id)
     pages = [store.list_rows_by_subject(X, limit=2)]
     while pages[-1]:

@@ -36,9 +36,9 @@ from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
+from dummy_records import COALITION, build_dummy_record
 from memory_store import MemoryStore
-from older_stores import make_older, sql
-from said import COALITION, say
+from older_stores import downgrade_store, execute_sql
 
 X, Y = sha256(b"x"), sha256(b"y")
 PEER = "spiffe://north.example/node/n1"
@@ -78,9 +78,9 @@ SEEN = ObservationRow("a.example/b", "restrict", b"s", 1_000)
 
 
 def fill(store: Store) -> None:
-    store.put([say("credential", "1"), say("vote", "2", subject=[X])], own=True)
-    store.put_vote_once(X, 5, say("vote", "3"))
-    store.put_start_once(X, "a.example/b", "", 1, say("start", "4"))
+    store.put([build_dummy_record("credential", "1"), build_dummy_record("vote", "2", subject=[X])], own=True)
+    store.put_vote_once(X, 5, build_dummy_record("vote", "3"))
+    store.put_start_once(X, "a.example/b", "", 1, build_dummy_record("start", "4"))
     store.set_cursor(PEER, COALITION, FeedCursor(b"n" * 16, 7))
     store.save_intent(IntentRow(X, "run", "step", b"d", "asking", b"s", 1_000))
     store.save_run(RunRow("run", same=b"s", state=b"held", updated=1_000))
@@ -119,8 +119,8 @@ def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
     again = Store(path)
     assert everything(again) == before
     assert again.incarnation == incarnation
-    assert again.put_vote_once(X, 5, say("vote", "other")) == say("vote", "3")
-    late = say("credential", "late")
+    assert again.put_vote_once(X, 5, build_dummy_record("vote", "other")) == build_dummy_record("vote", "3")
+    late = build_dummy_record("credential", "late")
     again.put([late], own=True)
     assert again.list_own_record_ids(COALITION, "governance")[1:] == [late.id]
     assert again.read_feed_page(COALITION, 1, records_max=9, bytes_max=9_999).next == 2
@@ -142,7 +142,7 @@ def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -
 def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> None:
     Store(path).close()
     value = damage.split("'")[1]
-    sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
+    execute_sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
     before = path.read_bytes()
     with pytest.raises(
         StoreError, match=f"uses schema version {value}, .* supports only 1 to {SCHEMA_VERSION}"
@@ -159,7 +159,7 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
     store.delete_old_observations(2_000)
     before = everything(store)
     store.close()
-    make_older(path, schema)
+    downgrade_store(path, schema)
     for _ in range(2):
         store = Store(path)
         assert everything(store) == before
@@ -174,7 +174,7 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
 
 def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
     path.parent.mkdir()
-    sql(path, "CREATE TABLE t (a)")
+    execute_sql(path, "CREATE TABLE t (a)")
     path.chmod(0o600)
     with pytest.raises(StoreError, match="not a Comity store"):
         Store(path)
@@ -243,7 +243,7 @@ def test_a_store_is_used_by_one_process(path: Path) -> None:
         assert (
             f"StoreInUseError: The store {path} is in use by process {os.getpid()}, possibly" in said.stderr
         )
-        store.put([say("vote")])
+        store.put([build_dummy_record("vote")])
     finally:
         store.close()
     Store(path).close()
@@ -256,11 +256,11 @@ def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bo
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
     with pytest.raises(StoreError, match="locked"):
-        store.put([say("vote", "1")])
+        store.put([build_dummy_record("vote", "1")])
     other.execute("ROLLBACK")
     other.close()
-    store.put([say("vote", "2")])
-    assert store.find_by_kind("vote") == [say("vote", "2")]
+    store.put([build_dummy_record("vote", "2")])
+    assert store.find_by_kind("vote") == [build_dummy_record("vote", "2")]
 
 
 # Other eyes
@@ -304,7 +304,7 @@ def test_forgotten_values_are_in_no_file(path: Path) -> None:
 
 
 def test_a_damaged_record_is_no_record(store):
-    vote, permit = say("vote", subject=[X]), say("permit")
+    vote, permit = build_dummy_record("vote", subject=[X]), build_dummy_record("permit")
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
     store._writer.execute("UPDATE records SET header = ? WHERE id = ?", (vote.header_bytes, permit.id))
@@ -321,10 +321,10 @@ def test_a_full_disk_is_told_and_changes_nothing(store):
     (pages,) = store._writer.execute("PRAGMA page_count").fetchone()
     store._writer.execute(f"PRAGMA max_page_count={pages}")
     with pytest.raises(StoreError, match="full"):
-        store.put([say("credential", "x" * 100_000)], own=True)
+        store.put([build_dummy_record("credential", "x" * 100_000)], own=True)
     assert everything(store) == before
     store._writer.execute("PRAGMA max_page_count=1000000")
-    record = say("credential", "y")
+    record = build_dummy_record("credential", "y")
     store.put([record], own=True)
     assert store.list_own_record_ids(COALITION, "governance")[1:] == [record.id]
 
@@ -401,7 +401,7 @@ def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: P
     kept = 0
     for dies_at in range(1, points):
         store = Store(memory_disk / f"{dies_at}.sqlite3")
-        one, two = say("start", "one", subject=[bytes(32)]), say("start", "two")
+        one, two = build_dummy_record("start", "one", subject=[bytes(32)]), build_dummy_record("start", "two")
         held = store.find_by_kind("start")
         assert held in ([], [one])
         assert store.find_by_subject(bytes(32)) == held
@@ -445,7 +445,7 @@ def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path
 def test_a_durable_transaction_runs_under_full_synchronization(store):
     for durable, level in ((True, 2), (False, 1), (False, 1), (True, 2)):
         with store.open_batch(durable=durable):
-            store.put([say("vote")])
+            store.put([build_dummy_record("vote")])
             assert store._writer.execute("PRAGMA synchronous").fetchone() == (level,)
     assert store._writer.execute("PRAGMA journal_mode").fetchone() == ("wal",)
 
@@ -454,7 +454,7 @@ def test_a_durable_transaction_runs_under_full_synchronization(store):
 
 
 def test_a_reader_does_not_wait_for_a_writer(store):
-    store.put([say("credential", "old")])
+    store.put([build_dummy_record("credential", "old")])
     seen: list[SignedRecord] = []
 
     def read() -> None:
@@ -462,16 +462,16 @@ def test_a_reader_does_not_wait_for_a_writer(store):
         seen.extend(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9_999).records)
 
     with store.open_batch():
-        store.put([say("credential", "new")])
+        store.put([build_dummy_record("credential", "new")])
         reader = threading.Thread(target=read, daemon=True)
         reader.start()
         reader.join(timeout=5)
-    assert seen == [say("credential", "old")] * 2
+    assert seen == [build_dummy_record("credential", "old")] * 2
     assert len(store.find_by_kind("credential")) == 2
 
 
 def test_maintenance_empties_the_log_into_the_file(store, path):
-    store.put([say("credential", f"{n}" * 500) for n in range(100)])
+    store.put([build_dummy_record("credential", f"{n}" * 500) for n in range(100)])
     before = path.stat().st_size
     store.checkpoint_wal()
     assert path.stat().st_size > before + 50_000
@@ -493,7 +493,7 @@ class Both(RuleBasedStateMachine):
     folder: Path
     numbers = iter(range(1_000_000))
     said = st.builds(
-        say,
+        build_dummy_record,
         st.sampled_from(["credential", "vote", "ask", "start"]),
         st.sampled_from("abcde"),
         subject=st.sets(st.sampled_from([X, Y])),

@@ -11,7 +11,7 @@ from comity.node.store import sql_statements
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
 from comity.protocol.serialization.identifiers import sha256
-from said import say
+from dummy_records import build_dummy_record
 
 X = sha256(b"x")
 
@@ -122,10 +122,10 @@ def test_a_governance_record_is_found_by_name_through_an_index(path: Path) -> No
 def test_decisions_are_counted_by_day(path: Path) -> None:
     day = 20_000
     said = [
-        *(say("permit", str(at), at=day * DAY_S + at) for at in (0, 7, DAY_S - 1)),
-        say("refusal", at=day * DAY_S),
-        *(say("permit", f"day {each}", at=(day + each) * DAY_S) for each in (-1, 2, 3)),
-        say("vote", at=day * DAY_S),
+        *(build_dummy_record("permit", str(at), at=day * DAY_S + at) for at in (0, 7, DAY_S - 1)),
+        build_dummy_record("refusal", at=day * DAY_S),
+        *(build_dummy_record("permit", f"day {each}", at=(day + each) * DAY_S) for each in (-1, 2, 3)),
+        build_dummy_record("vote", at=day * DAY_S),
     ]
     store = Store(path)
     store.put(said)

@@ -16,7 +16,7 @@ import pytest
 import structlog
 import trio
 
-from api_calls import solo, step, submit
+from api_calls import build_step_request, run_solo_node, submit_step
 from comity import __version__
 from comity.node.core.peer_requests import handle_peer_request
 from comity.node.node_dir.config import LogFormat
@@ -38,11 +38,11 @@ from comity.node.telemetry.log_lines import (
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.bodies.execution import VoteRequest
 from comity.protocol.exchange.frames import VoteRequestFrame, encode_frame
-from command_line import comity
+from command_line import run_comity
 from core_callbacks import DENY_ALL
-from houses import make_member
-from nodes import RunningNode, TrioClock
-from world import ENGINES, NORTH, SOUTH, START, World
+from in_process_nodes import create_member
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from virtual_time_nodes import TrioClock, VirtualTimeNode
 
 ROOT = Path(__file__).resolve().parents[3]
 LEVELS = {"debug", "info", "warning", "error", "exception"}
@@ -251,9 +251,9 @@ def test_a_file_that_is_rotated_or_lost_is_begun_anew(tmp_path: Path) -> None:
 
 def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
     """This home belongs to no coalition, so the start fails at the first file that is read after its settings."""
-    home = make_member(place, NORTH)
+    home = create_member(place, NORTH)
     with logging_to(io.StringIO()):
-        told, *failure = comity("node", "start", "--home", home.path, status=2).errors.splitlines()
+        told, *failure = run_comity("node", "start", "--home", home.path, status=2).errors.splitlines()
     assert "is not in a coalition yet" in " ".join(failure)
     line = json.loads(told)
     assert (line["event"], line["home"], line["version"]) == ("node_starting", str(home.path), __version__)
@@ -263,10 +263,10 @@ def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
 async def test_a_life_is_told(place: Path) -> None:
     lines = io.StringIO()
     with logging_to(lines, "info"):
-        async with solo(place) as house:
-            await submit(house, step("plain/a"))
-            await submit(house, step("forbidden/a"))
-            await house.end()
+        async with run_solo_node(place) as house:
+            await submit_step(house, build_step_request("plain/a"))
+            await submit_step(house, build_step_request("forbidden/a"))
+            await house.shut_down()
     told = [json.loads(line) for line in lines.getvalue().splitlines()]
     events = [line["event"] for line in told]
     assert [e for e in events if e not in {"request", "coalition_written"}] == [
@@ -336,8 +336,8 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """A member's node sends asks that nobody can vote on: each is answered, and the log stays short."""
-    world = World()
-    node = RunningNode(world[NORTH], None, TrioClock())
+    world = MemoryCoalition()
+    node = VirtualTimeNode(world[NORTH], None, TrioClock())
     core = InstrumentedCore(
         Metrics(),
         node.core.identity,

@@ -10,7 +10,7 @@ import pytest
 import trio
 from prometheus_client import generate_latest
 
-from api_calls import equip, step, submit
+from api_calls import build_step_request, publish_automation_credential, submit_step
 from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -30,11 +30,11 @@ from comity.protocol.exchange.frames import (
     VoteRequestFrame,
     encode_frame,
 )
-from houses import RunningHouse, found, inhabited, street
-from metrics_read import Series, http_get, parsed, scraped
-from ports import free_ports
-from waiting import Wait
-from world import NORTH, SOUTH
+from in_process_nodes import InProcessNode, create_coalition, open_node_group, run_connected_nodes
+from memory_coalition import NORTH, SOUTH
+from metrics_scraper import Series, parse_metrics, scrape_metrics, send_raw_http_request
+from ports import find_free_ports
+from waiting import PollTimer
 
 PAIR = (NORTH, SOUTH)
 LIBRARY = ("process_", "python_")
@@ -48,11 +48,11 @@ def registered() -> set[str]:
     return names
 
 
-async def until_scraped(house: RunningHouse, name: str, value: float, **labels: str) -> Series:
+async def until_scraped(house: InProcessNode, name: str, value: float, **labels: str) -> Series:
     """Scrape until a series has a value."""
-    wait = Wait(30)
-    while (said := await scraped(house.home)).get((name, tuple(sorted(labels.items())))) != value:
-        await wait.let_run()
+    wait = PollTimer(30)
+    while (said := await scrape_metrics(house.home)).get((name, tuple(sorted(labels.items())))) != value:
+        await wait.pause_async()
     return said
 
 
@@ -62,11 +62,11 @@ def test_every_series_is_in_the_catalogue_and_none_else() -> None:
 
 @pytest.mark.slow
 async def test_a_run_moves_what_it_should(place: Path) -> None:
-    homes = found(place, PAIR)
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        assert (await submit(houses[NORTH], step("plain/a"))).outcome == "execute"
-        assert (await submit(houses[NORTH], step("forbidden/a"))).outcome == "refuse"
+    homes = create_coalition(place, PAIR)
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        assert (await submit_step(houses[NORTH], build_step_request("plain/a"))).outcome == "execute"
+        assert (await submit_step(houses[NORTH], build_step_request("forbidden/a"))).outcome == "refuse"
         north = await until_scraped(houses[NORTH], "comity_decisions_total", 1.0, outcome="refuse")
         south = await until_scraped(houses[SOUTH], "comity_votes_total", 1.0, mode="refuse")
 
@@ -106,10 +106,10 @@ async def test_a_run_moves_what_it_should(place: Path) -> None:
         assert not [key for key in south if key[0] == "comity_decisions_total"]
         _labels_are_in_the_catalogue(north | south)
 
-        await houses[SOUTH].end()
+        await houses[SOUTH].shut_down()
         gone = await until_scraped(houses[NORTH], "comity_quorum_reachable", 0.0)
         assert of(gone, "comity_member_reachable", member=SOUTH) == 0
-        held = await submit(houses[NORTH], step("plain/b", run="run-2", wait_s=0.0))
+        held = await submit_step(houses[NORTH], build_step_request("plain/b", run="run-2", wait_s=0.0))
         assert held.outcome != "execute"
         waits = await until_scraped(houses[NORTH], "comity_intents_waiting", 1.0, standing="asking")
         assert of(waits, "comity_intents_waiting", standing="held") == 0
@@ -131,7 +131,7 @@ def test_values_of_a_label_are_bounded() -> None:
     tally = LabeledCounter(metrics.registry, "tally", "A tally.", ("kind", "result"))
     for number in range(10 * LABEL_VALUES_MAX):
         tally.add(f"kind-{number}", "answered")
-    said = parsed(generate_latest(metrics.registry).decode())
+    said = parse_metrics(generate_latest(metrics.registry).decode())
     counts = {dict(labels)["kind"]: value for (name, labels), value in said.items() if name == "tally_total"}
     assert len(counts) == LABEL_VALUES_MAX + 1
     assert counts["other"] == 9 * LABEL_VALUES_MAX
@@ -183,18 +183,18 @@ def request(path: str = "/metrics", method: str = "GET", host: str = "127.0.0.1:
 
 
 async def test_a_port_of_the_loopback_serves_the_metrics_and_nothing_else(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
-    (port,) = free_ports(1)
+    home = create_coalition(place, (NORTH,))[NORTH]
+    (port,) = find_free_ports(1)
     set_port(home, f"127.0.0.1:{port}")
-    async with street() as here:
+    async with open_node_group() as here:
         await here.start(home)
 
         async def get(sent: str) -> tuple[int, str]:
-            return await trio.to_thread.run_sync(http_get, ("127.0.0.1", port), sent)
+            return await trio.to_thread.run_sync(send_raw_http_request, ("127.0.0.1", port), sent)
 
         status, text = await get(request())
         assert status == 200
-        assert parsed(text)["comity_quorum_reachable", ()] == 1
+        assert parse_metrics(text)["comity_quorum_reachable", ()] == 1
         assert (await get(request(host="localhost")))[0] == 200
         assert (await get(request(host="[::1]:9464")))[0] == 200
         assert (await get(request("/v1/status")))[0] == 404
@@ -207,25 +207,25 @@ async def test_a_port_of_the_loopback_serves_the_metrics_and_nothing_else(place:
     "where", ["0.0.0.0:9464", "192.0.2.7:9464", "localhost:9464", "[::]:9464", "127.0.0.1", "127.0.0.1:70000"]
 )
 def test_other_machines_never_reach_the_port(place: Path, where: str) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     set_port(home, where)
     with pytest.raises(ConfigError, match=r"metrics_listen: .*127\.0\.0\.1:PORT"):
         read_config(home.config)
 
 
 async def test_a_port_that_is_taken_is_said(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     with socket.create_server(("127.0.0.1", 0)) as taken:
         set_port(home, f"127.0.0.1:{taken.getsockname()[1]}")
         with pytest.RaisesGroup(
             pytest.RaisesExc(ConfigError, match="metrics_listen"), flatten_subgroups=True
         ):
-            async with street() as here:
+            async with open_node_group() as here:
                 await here.start(home)
 
 
 def test_the_port_survives_a_rewriting_of_the_settings(place: Path) -> None:
-    home = found(place, (NORTH,))[NORTH]
+    home = create_coalition(place, (NORTH,))[NORTH]
     set_port(home, "[::1]:9464")
     settings = read_config(home.config)
     write_config(home.config, settings, replace=True)
@@ -262,5 +262,5 @@ async def test_why_nobody_answered_is_counted() -> None:
     road = InstrumentedTransport(SilentTransport(), metrics)
     with pytest.raises(RequestError):
         await road.request("spiffe://a.example/node/n1", encode_frame(FeedFrame()), timeout_s=1)
-    said = parsed(generate_latest(metrics.registry).decode())
+    said = parse_metrics(generate_latest(metrics.registry).decode())
     assert said["comity_requests_sent_total", (("kind", "feed"), ("result", "timeout"))] == 1

@@ -11,12 +11,12 @@ from comity.node.cli.provenance.lineage import print_lineage
 from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.store.rows import Head
-from nodes import still
-from world import NORTH, World
+from memory_coalition import NORTH, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
 
 
 def test_a_partition_follows_its_asset() -> None:
-    core = still(World(), NORTH)
+    core = create_standalone_core(MemoryCoalition(), NORTH)
     made = {day: bytes([number]) * 32 for number, day in enumerate(("2026-12-01", "2026-12-02"))}
     for day, actuation in made.items():
         core.store.advance_head(Head(core.coalition, f"{NORTH}/plain/a", day, 1, actuation))

@@ -8,8 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import make, released, solo, step, submit
-from audited import run
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    run_solo_node,
+    submit_step,
+)
+from audit_scenario import run_cli
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import InvalidRequestError, NodeClient
 from comity.node.client.list_filters import ListFilter, ListPage
@@ -20,31 +26,31 @@ from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from houses import RunningHouse
-from next_epochs import successor
-from nodes import still
-from world import (
-    FOUR,
+from in_process_nodes import InProcessNode
+from memory_coalition import (
+    FOUR_MEMBERS,
     INSTITUTE,
     NORTH,
     SOUTH,
     START,
-    Organization,
-    World,
-    digest_of,
-    policy_body,
-    write_exact,
+    MemoryCoalition,
+    MemoryOrganization,
+    build_policy_body,
+    hash_body,
+    sign_with_own_salt,
 )
+from next_epochs import build_next_epoch
+from virtual_time_nodes import create_standalone_core
 
 
-def refusal(author: Organization, number: int, at: int) -> SignedRecord:
+def refusal(author: MemoryOrganization, number: int, at: int) -> SignedRecord:
     digest = sha256(str(number).encode())
     return author.node.create_record(
         "refusal", Refusal(NO_SALT, digest, digest, START, digest, digest, (digest,)), at
     )
 
 
-def revocation(author: Organization, number: int, at: int) -> SignedRecord:
+def revocation(author: MemoryOrganization, number: int, at: int) -> SignedRecord:
     subject = sha256(f"{author.name} {number} {at}".encode())
     return author.owner.create_record(
         "revocation", Revocation(salt=NO_SALT, reason="mistaken"), at, subject=(subject,)
@@ -63,8 +69,8 @@ def read_to_end(core: CoalitionCore, wanted: ListFilter) -> list[str]:
 
 @pytest.mark.slow
 def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
-    world = World(FOUR)
-    core = still(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core = create_standalone_core(world, NORTH)
     # Several have the same second.
     old = [refusal(world[NORTH], n, START + n // 7) for n in range(LISTED_MAX + 50)]
     core.admit_records([*old, refusal(world[SOUTH], 0, START)])
@@ -78,8 +84,8 @@ def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
 
 
 def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
-    world = World(FOUR)
-    core = still(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core = create_standalone_core(world, NORTH)
     few = [refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX - 1)]
     core.admit_records([*few, refusal(world[SOUTH], 0, START)])
     assert api_listings.list_decisions(core, ListFilter()).next == ""
@@ -96,8 +102,8 @@ def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
 
 
 def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
-    world = World(FOUR)
-    core, north = still(world, NORTH), world[NORTH]
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core, north = create_standalone_core(world, NORTH), world[NORTH]
     held = [
         north.credential("operator/a", assets=(f"{NORTH}/a/**",)),
         north.credential("operator/b", classes=("data-protection-officer",)),
@@ -115,15 +121,15 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
 
 
 def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
-    world = World(FOUR)
-    core, north = still(world, NORTH), world[NORTH]
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core, north = create_standalone_core(world, NORTH), world[NORTH]
     intent = north.intent("patients", at=START - 9)
     waits = north.intent("patients", at=START - 8, run="run-2")
     asked = Refusal(NO_SALT, intent.id, intent.id, START, world.genesis.id, world.genesis.id, (intent.id,))
     core.admit_records([intent, waits, north.node.create_record("refusal", asked, START - 8)])
-    anew = policy_body(assets=(AssetRule("*/patients", "plain"),))
-    policy = write_exact(north.owner, "policy", anew)
-    core.admit_records([policy, successor(world, START - 5, policies=(digest_of(anew),))])
+    anew = build_policy_body(assets=(AssetRule("*/patients", "plain"),))
+    policy = sign_with_own_salt(north.owner, "policy", anew)
+    core.admit_records([policy, build_next_epoch(world, START - 5, policies=(hash_body(anew),))])
     later = north.intent("patients", at=START - 2, run="run-3")
     core.admit_records([later])
     governance = core.record_set.get_governance()
@@ -155,8 +161,8 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
 ) -> None:
     """The first page goes further back for a member that published nothing for long."""
     monkeypatch.setattr(paging, "LISTED_MAX", 20)
-    world = World(FOUR)
-    core = still(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core = create_standalone_core(world, NORTH)
 
     def written(member: str, count: int, at: int) -> list[SignedRecord]:
         taken_back = [revocation(world[member], n, at + n) for n in range(count)]
@@ -175,17 +181,19 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
     assert sorted(found) == sorted(record.id.hex() for record in old)
 
 
-async def listed(house: RunningHouse, name: str, **chosen: object) -> ListPage:
+async def listed(house: InProcessNode, name: str, **chosen: object) -> ListPage:
     selection = ListFilter(**chosen)
-    return await house.ask(partial(NodeClient.get_list_page, name=name, chosen=selection), "reader")
+    return await house.call_api(partial(NodeClient.get_list_page, name=name, chosen=selection), "reader")
 
 
 @pytest.mark.slow
 async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        await make(house, await submit(house, step("plain/a", run="run-2")), b"a")
-        await submit(house, step("forbidden/x", run="run-3"))
+    async with run_solo_node(place) as house:
+        await materialize_released_asset(house)
+        await materialize_output(
+            house, await submit_step(house, build_step_request("plain/a", run="run-2")), b"a"
+        )
+        await submit_step(house, build_step_request("forbidden/x", run="run-3"))
         everything = (await listed(house, "decisions")).rows
         assert len(everything) == 4
         person = everything[0]["requester"].rpartition("/")[2]
@@ -227,19 +235,19 @@ async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: 
 
 @pytest.mark.slow
 async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        first = await run(house, "decision", "list", "--limit", "1")
+    async with run_solo_node(place) as house:
+        await materialize_released_asset(house)
+        first = await run_cli(house, "decision", "list", "--limit", "1")
         assert "1 older entry is not shown. For the next page, use --before " in first.output
         assert f"{NORTH}/" not in first.output
-        assert "MEMBER" not in (await run(house, "intent", "list")).output
+        assert "MEMBER" not in (await run_cli(house, "intent", "list")).output
         before = first.output.partition("--before ")[2].split(". ")[0]
-        again = await run(house, "decision", "list", "--json", "--before", before)
+        again = await run_cli(house, "decision", "list", "--json", "--before", before)
         (rest,) = again.json
         assert again.errors == ""
-        said = await run(house, "decision", "list", "--json", "--limit", "1")
+        said = await run_cli(house, "decision", "list", "--json", "--limit", "1")
         (newest,) = said.json
         # Both may have the same second.
         assert {newest["step"], rest["step"]} == {"patients", "released"}
         assert f"--before {before}" in said.errors
-        assert "not shown" not in (await run(house, "decision", "list", "--since", "2026-01-31")).output
+        assert "not shown" not in (await run_cli(house, "decision", "list", "--since", "2026-01-31")).output

@@ -10,24 +10,24 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from api_calls import equip, make, step, submit
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.node.client.audit_client import AuditClient
 from comity.node.clock import HOUR_S
 from comity.node.maintenance.doctor import run_doctor
-from command_line import comity
-from houses import found, inhabited, street
-from log_proofs import proof_against, stored
+from command_line import run_comity
+from in_process_nodes import create_coalition, open_node_group, run_connected_nodes
+from log_proofs import build_split_log_proof, sign_and_store_proof
 from manual_clock import ManualClock
-from metrics_read import scraped
-from older_stores import sql
-from world import NORTH, SOUTH
+from memory_coalition import NORTH, SOUTH
+from metrics_scraper import scrape_metrics
+from older_stores import execute_sql
 
 OF_COALITION = (("coalition", "test coalition"),)
 
 
 async def typed(home, *words, status=0):
-    said = await trio.to_thread.run_sync(partial(comity, *words, "--home", home.path, status=status))
+    said = await trio.to_thread.run_sync(partial(run_comity, *words, "--home", home.path, status=status))
     return " ".join(said.output.split())
 
 
@@ -37,25 +37,25 @@ async def doctor(home, check, later=0):
 
 
 async def checkpointed(house):
-    await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
-    return (await house.ask(lambda client: client.get_status(), "reader"))["log"]
+    await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader")
+    return (await house.call_api(lambda client: client.get_status(), "reader"))["log"]
 
 
 @pytest.mark.slow
 async def test_all_three_say_how_far_a_log_is_witnessed(place):
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     home = homes[NORTH]
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await houses[SOUTH].until(lambda status: status["votes"])
-        await houses[NORTH].until(lambda status: status["votes"])
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await houses[SOUTH].wait_for_status(lambda status: status["votes"])
+        await houses[NORTH].wait_for_status(lambda status: status["votes"])
         log = await checkpointed(houses[NORTH])
-        ((size,),) = sql(home.store, "SELECT count(*) FROM leaves")
+        ((size,),) = execute_sql(home.store, "SELECT count(*) FROM leaves")
         assert log["size"] == log["checkpoint"]["size"] == log["witnessed"] == size
         assert [(each["witness"], each["size"], each["problem"]) for each in log["witnesses"]] == [
             (f"{SOUTH}/node/n1", size, "")
         ]
-        ((note,),) = sql(home.store, "SELECT note FROM witnessed")
+        ((note,),) = execute_sql(home.store, "SELECT note FROM witnessed")
         assert parse_note(note).is_signed_by(parse_verifier(log["key"]))
         (cosigned,) = (await checkpointed(houses[SOUTH]))["cosigned"]
         assert (cosigned["origin"], cosigned["size"]) == (log["origin"], size)
@@ -64,18 +64,18 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
         )
 
         # An idle log that is witnessed needs no witness, however long it is idle.
-        await houses[SOUTH].end()
-        await houses[NORTH].until(lambda status: status["reachable"] == 1)
+        await houses[SOUTH].shut_down()
+        await houses[NORTH].wait_for_status(lambda status: status["reachable"] == 1)
         assert log["unwitnessed_since"] == 0
         assert [each.verdict for each in await doctor(home, "log", later=2 * HOUR_S)] == ["ok"]
 
-        record = await equip(houses[NORTH], subject="node/other")
+        record = await publish_automation_credential(houses[NORTH], subject="node/other")
         said = await typed(home, "node", "status")
         assert f"{size} of {size + 1} records are witnessed; the rest were added on or after" in said
         assert f"not cosigning the log: {SOUTH}/node/n1 (the witness is not responding)." in said
         assert [each.verdict for each in await doctor(home, "log")] == ["ok", "warning"]
         assert [each.verdict for each in await doctor(home, "log", later=2 * HOUR_S)] == ["warning"] * 2
-        series = await scraped(home)
+        series = await scrape_metrics(home)
         assert series["comity_log_records", OF_COALITION] == size + 1
         assert series["comity_log_witnessed_records", OF_COALITION] == size
         assert series["comity_log_unwitnessed_seconds", OF_COALITION] <= time.time() - record.header.at
@@ -84,28 +84,28 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
 
 async def test_a_coalition_of_one_gets_advice_and_no_warning(place):
     clock = ManualClock(int(time.time()))
-    async with street() as here:
-        house = await here.start(found(place, (NORTH,))[NORTH], clock=clock)
+    async with open_node_group() as here:
+        house = await here.start(create_coalition(place, (NORTH,))[NORTH], clock=clock)
         clock.advance(2 * HOUR_S)
         (finding,) = await doctor(house.home, "log", later=2 * HOUR_S)
         assert finding.verdict == "ok"
         assert all(each in finding.sentence for each in ("no witness", "verify --after", "[witness]"))
-        assert (await scraped(house.home))["comity_log_unwitnessed_seconds", OF_COALITION] == 0
+        assert (await scrape_metrics(house.home))["comity_log_unwitnessed_seconds", OF_COALITION] == 0
 
 
 @pytest.mark.slow
 async def test_a_node_that_was_set_back_promises_no_decision(place):
-    homes = found(place, (NORTH, SOUTH))
+    homes = create_coalition(place, (NORTH, SOUTH))
     home = homes[NORTH]
-    async with inhabited(homes) as houses:
+    async with run_connected_nodes(homes) as houses:
         await checkpointed(houses[NORTH])
     shutil.copy(home.store, place / "copy")
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
         await checkpointed(houses[NORTH])
     shutil.copy(place / "copy", home.store)
-    async with inhabited(homes) as houses:
-        status = await houses[NORTH].until(lambda status: status["log"]["set_back"])
+    async with run_connected_nodes(homes) as houses:
+        status = await houses[NORTH].wait_for_status(lambda status: status["log"]["set_back"])
         assert not status["quorum_reachable"]
         assert not status["votes"]
         said = await typed(home, "node", "status", "--until", "quorum", "--within", 0, status=1)
@@ -114,7 +114,7 @@ async def test_a_node_that_was_set_back_promises_no_decision(place):
         assert not any(
             each in said for each in ("quorum available", "cannot vote", "cannot connect", "witnessed")
         )
-        series = await scraped(home)
+        series = await scrape_metrics(home)
         assert (series["comity_store_set_back", ()], series["comity_voting", ()]) == (1, 0)
         running = await doctor(home, "log")
     for (finding,) in (running, await doctor(home, "log")):
@@ -123,29 +123,31 @@ async def test_a_node_that_was_set_back_promises_no_decision(place):
 
 
 async def test_only_a_valid_proof_of_two_histories_accuses_a_member(place):
-    homes = found(place, (NORTH, SOUTH))
-    home, body = homes[NORTH], proof_against(homes[SOUTH], SOUTH)
+    homes = create_coalition(place, (NORTH, SOUTH))
+    home, body = homes[NORTH], build_split_log_proof(homes[SOUTH], SOUTH)
     forged = replace(body, records=(body.records[0].replace(b"\n99\n", b"\n98\n"), body.records[1]))
 
     async def verified(record):
         await typed(home, "lineage", "export", record, "--out", place / "proof", "--force")
-        return comity("verify", place / "proof", "--roots", home.roots).output
+        return run_comity("verify", place / "proof", "--roots", home.roots).output
 
-    async with inhabited(homes) as houses:
-        await equip(houses[NORTH])
-        await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"a\n")
-    ((version,),) = sql(home.store, "SELECT id FROM records WHERE kind = 'actuation'")
-    false = stored(home, NORTH, forged, version)
-    async with inhabited(homes, NORTH):
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await materialize_output(
+            houses[NORTH], await submit_step(houses[NORTH], build_step_request("plain/a")), b"a\n"
+        )
+    ((version,),) = execute_sql(home.store, "SELECT id FROM records WHERE kind = 'actuation'")
+    false = sign_and_store_proof(home, NORTH, forged, version)
+    async with run_connected_nodes(homes, NORTH):
         assert "contradictory records" not in await typed(home, "node", "status")
-        assert (await scraped(home))["comity_members_accused", ()] == 0
+        assert (await scrape_metrics(home))["comity_members_accused", ()] == 0
         assert "This does not prove misbehavior by any member." in await verified(false)
         assert "contradict" not in await typed(home, "why", "plain/a")
         await typed(home, "audit", "--out", place / "report", status=None)
         assert "contradict" not in (place / "report/decisions.jsonl").read_text()
-    true = stored(home, NORTH, body)
-    async with inhabited(homes, NORTH) as houses:
-        north, south = (await houses[NORTH].until(bool))["members"]
+    true = sign_and_store_proof(home, NORTH, body)
+    async with run_connected_nodes(homes, NORTH) as houses:
+        north, south = (await houses[NORTH].wait_for_status(bool))["members"]
         assert (north["misbehaviour"]["count"], south["counted"]) == (0, True)
         assert [each["id"] for each in south["misbehaviour"]["proofs"]] == [true]
         said = await typed(home, "node", "status")
@@ -155,5 +157,5 @@ async def test_only_a_valid_proof_of_two_histories_accuses_a_member(place):
             each.about for each in await doctor(home, "peer") if "two conflicting histories" in each.sentence
         ]
         assert named == [SOUTH]
-        assert (await scraped(home))["comity_members_accused", ()] == 1
+        assert (await scrape_metrics(home))["comity_members_accused", ()] == 1
         assert f"This proves that {SOUTH} signed conflicting records: two_histories." in await verified(true)

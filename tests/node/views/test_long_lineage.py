@@ -14,18 +14,18 @@ from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
-from nodes import RunningNode, running
-from stepping import make, step, submit
-from world import NORTH, SOUTH, World
+from core_steps import build_step_request, record_first_output, submit_and_wait
+from memory_coalition import NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode, run_virtual_nodes
 
 pytestmark = pytest.mark.slow
 
 GENERATIONS = 2_500
 
 
-async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
+async def chain(node: VirtualTimeNode, world: MemoryCoalition, count: int) -> list[bytes]:
     """One version that was made, and many that say to be made from the one before. Returns their ids."""
-    await make(node, await submit(node, world, step("plain/a")), b"x")
+    await record_first_output(node, await submit_and_wait(node, world, build_step_request("plain/a")), b"x")
     (head,) = node.store.list_heads(f"{NORTH}/plain/a")
     first = node.core.record_set.get(head.actuation)
     assert first is not None
@@ -54,8 +54,8 @@ def text_of(core: CoalitionCore, target: bytes) -> str:
 
 
 async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio.testing.MockClock) -> None:
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
         made = await chain(north, world, GENERATIONS)
         target = made[-1]
@@ -83,8 +83,8 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
 
 
 async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: trio.testing.MockClock) -> None:
-    world = World()
-    async with running(world) as nodes:
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
         made = await chain(north, world, 250)
         page = api_listings.get_filtered_lineage(north.core, made[-1], ListFilter(asset="plain/*"))

@@ -24,9 +24,9 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Re
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
-from nodes import still
-from stories import released
-from world import NORTH, RULES, SOUTH, START, World, policy_body
+from lineage_scenarios import materialize_released_asset
+from memory_coalition import NORTH, RULES, SOUTH, START, MemoryCoalition, build_policy_body
+from virtual_time_nodes import create_standalone_core
 
 STRICT = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -42,7 +42,7 @@ def draft(policy: Policy) -> DraftPolicies:
     return DraftPolicies([base64.b64encode(encode(policy)).decode()])
 
 
-def decide(core: CoalitionCore, world: World, output: str) -> None:
+def decide(core: CoalitionCore, world: MemoryCoalition, output: str) -> None:
     """A step that this organization decides alone."""
     credential = world[NORTH].credentials["automation/main"][1].id
     form = StepRequest("dagster", "run", output, "job", DIGEST, outputs=[OutputSpec(output)], context=CONTEXT)
@@ -62,20 +62,20 @@ def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[Decis
 
 @pytest.mark.slow
 def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
-    world = World((NORTH,))
-    core = still(world, NORTH)
+    world = MemoryCoalition((NORTH,))
+    core = create_standalone_core(world, NORTH)
     names = [f"plain/a{number}" for number in range(PAGE_DECISIONS + 2)]
     for name in (*names, "forbidden/a"):
         decide(core, world, name)
     assert core.count_intents_by_status() == {"permitted": len(names), "refused": 1}
-    same = all_pages(core, policy_body())
+    same = all_pages(core, build_policy_body())
     assert [(page.judged, page.others, page.unjudged) for page in same] == [
         (PAGE_DECISIONS, [], []),
         (2, [], []),
         (1, [], []),
     ]
     stricter = RULES.replace('DataClass::"forbidden"', 'DataClass::"plain"')
-    others = [each for page in all_pages(core, policy_body(stricter)) for each in page.others]
+    others = [each for page in all_pages(core, build_policy_body(stricter)) for each in page.others]
     assert sorted((each.asset, each.decided, each.foreseen) for each in others) == sorted(
         [(f"{NORTH}/{name}", "execute", "refuse") for name in names]
         + [(f"{NORTH}/forbidden/a", "refuse", "execute")]
@@ -86,36 +86,38 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
         (("never",), ()),
         ((), ("never",)),
     }
-    assert [page.judged for page in all_pages(core, policy_body(), START + 1)] == [0, 0]
+    assert [page.judged for page in all_pages(core, build_policy_body(), START + 1)] == [0, 0]
     (evidence, *_) = core.store.find_by_kind("attestation")
-    core.store.lose_body(evidence.id)
-    again = still(world, NORTH, core.store)
-    pages = all_pages(again, policy_body())
+    core.store.drop_body(evidence.id)
+    again = create_standalone_core(world, NORTH, core.store)
+    pages = all_pages(again, build_policy_body())
     assert sum(page.judged for page in pages) == len(names)
     (lost,) = [each for page in pages for each in page.unjudged]
     assert lost.code == "records_missing"
     # Nothing of a draft stays.
-    assert core.record_set.get_governance() == still(world, NORTH).record_set.get_governance()
+    assert (
+        core.record_set.get_governance() == create_standalone_core(world, NORTH).record_set.get_governance()
+    )
 
 
 def test_a_step_that_a_draft_does_not_cover_would_have_been_ungoverned() -> None:
-    world = World((NORTH,))
-    core = still(world, NORTH)
+    world = MemoryCoalition((NORTH,))
+    core = create_standalone_core(world, NORTH)
     decide(core, world, "plain/a")
-    (page, _) = all_pages(core, policy_body(assets=(AssetRule("*/other", "plain"),)))
+    (page, _) = all_pages(core, build_policy_body(assets=(AssetRule("*/other", "plain"),)))
     assert [(each.decided, each.foreseen) for each in page.others] == [("execute", "ungoverned")]
 
 
 def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> None:
     """The node asks for them when the step runs."""
-    world = World((NORTH,))
-    core = still(world, NORTH)
+    world = MemoryCoalition((NORTH,))
+    core = create_standalone_core(world, NORTH)
     decide(core, world, "plain/a")
 
     def foreseen(
         judging: CoalitionCore, *columns: ColumnClass
     ) -> list[tuple[str, str, list[str], list[str]]]:
-        policy = policy_body(STRICT, assets=(AssetRule("*/plain/**", "plain", columns=columns),))
+        policy = build_policy_body(STRICT, assets=(AssetRule("*/plain/**", "plain", columns=columns),))
         (page, _) = all_pages(judging, policy)
         assert page.unjudged == []
         return [
@@ -128,8 +130,10 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
     assert foreseen(core, name) == []
     assert foreseen(core, name, secret) == [("execute", "restrict", ["secret"], ["secret"])]
     # The same step was asked for with the columns of the policy in force.
-    listing = World((NORTH,), policy=policy_body(STRICT, assets=(AssetRule("*/plain/**", "plain", (name,)),)))
-    core = still(listing, NORTH)
+    listing = MemoryCoalition(
+        (NORTH,), policy=build_policy_body(STRICT, assets=(AssetRule("*/plain/**", "plain", (name,)),))
+    )
+    core = create_standalone_core(listing, NORTH)
     decide(core, listing, "plain/a")
     assert foreseen(core) == []
     assert foreseen(core, name) == []
@@ -142,26 +146,26 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
         (DraftPolicies([]), "at least one policy"),
         (DraftPolicies(["%"]), "Invalid policy body"),
         (DraftPolicies([base64.b64encode(b"\x80").decode()]), "Invalid policy body"),
-        (draft(policy_body("permit everything;")), "policy rules"),
-        (DraftPolicies(draft(policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
+        (draft(build_policy_body("permit everything;")), "policy rules"),
+        (DraftPolicies(draft(build_policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
     ],
 )
 def test_what_is_not_a_draft_is_refused(form: DraftPolicies, message: str) -> None:
-    core = still(World((NORTH,)), NORTH)
+    core = create_standalone_core(MemoryCoalition((NORTH,)), NORTH)
     with pytest.raises(RequestRefusedError, match=message):
         build_draft_governance(core, form)
     with pytest.raises(RequestRefusedError, match="must be the `next` value"):
-        replay_decisions(core, DecisionTrialRequest(draft(policy_body()), before="permit x"))
+        replay_decisions(core, DecisionTrialRequest(draft(build_policy_body()), before="permit x"))
 
 
 def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
     """Past decisions are not looked at for that: their versions may have been replaced."""
-    world = World((NORTH, SOUTH))
+    world = MemoryCoalition((NORTH, SOUTH))
     holdings = world[NORTH].holdings
-    version = holdings.get(released(world, NORTH).id)
+    version = holdings.get(materialize_released_asset(world, NORTH).id)
     assert version is not None
-    world.tell(sign_copy_record(world[NORTH].node, version, SOUTH, START + 3))
-    core = still(world, NORTH)
+    world.distribute_records(sign_copy_record(world[NORTH].node, version, SOUTH, START + 3))
+    core = create_standalone_core(world, NORTH)
     core.admit_records(
         [held.record for i in tuple(holdings._execution) if (held := holdings.get(i)) is not None]
     )
@@ -172,11 +176,11 @@ def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
         assert (answer.judged, answer.others) == (0, [])
         return answer.outdated
 
-    assert outdated(policy_body()) == []
+    assert outdated(build_policy_body()) == []
     stricter = RULES.replace("unless { resource.named };", 'unless { resource.column_class == "x" };')
     columns, asset = list(version.body.content.columns), f"{NORTH}/released"
-    assert outdated(policy_body(stricter)) == [OutdatedAsset(asset, columns, [], "dagster")]
-    assert outdated(policy_body(releases=(Release("released", (SOUTH,)),))) == []
-    assert outdated(policy_body(releases=(Release("released", (NORTH,)),))) == [
+    assert outdated(build_policy_body(stricter)) == [OutdatedAsset(asset, columns, [], "dagster")]
+    assert outdated(build_policy_body(releases=(Release("released", (SOUTH,)),))) == []
+    assert outdated(build_policy_body(releases=(Release("released", (NORTH,)),))) == [
         OutdatedAsset(asset, [], [SOUTH], "dagster")
     ]

@@ -9,7 +9,8 @@ import msgspec
 import pytest
 import trio
 
-import nodes as nodes_of_tests
+import virtual_time_nodes as nodes_of_tests
+from asset_versions import materialize_version, request_permit
 from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import RequestRefusedError
@@ -21,11 +22,10 @@ from comity.node.store.rows import ObservationRow
 from comity.node.views.uses import Period, collect_asset_uses, collect_derived_assets
 from comity.protocol.bodies.execution import Content, OutputPartition, PartitionGroup
 from comity.protocol.serialization.body_decoding import decode_body
-from nodes import RunningNode, running, still
-from stories import permit_of
-from versions_made import asked, make
-from world import FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
-from wrong_versions import A, B, C, chain
+from invalidated_versions import A, B, C, materialize_chain
+from lineage_scenarios import obtain_permit
+from memory_coalition import FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, YEAR, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode, create_standalone_core, run_virtual_nodes
 
 EVER = Period()
 
@@ -44,7 +44,7 @@ def said(answers: Iterator[Any]) -> Any:
     return next(filter(None, answers))
 
 
-def who(node: RunningNode, name: str, period: Period = EVER) -> list[tuple[str, str, int, int]]:
+def who(node: VirtualTimeNode, name: str, period: Period = EVER) -> list[tuple[str, str, int, int]]:
     rows = said(collect_asset_uses(node.core, name, period))["uses"]
     return sorted((row["who"], row["asset"], row["steps"], row["without_result"]) for row in rows)
 
@@ -54,19 +54,19 @@ def automation(member: str) -> str:
 
 
 async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]
-        first, second, *_ = await chain(nodes, world)
-        await make(institute, world, "plain/g", A)
-        await make(north, world, "plain/d", A, run="3")
-        await make(north, world, "plain/d", A, run="4")
+        first, second, *_ = await materialize_chain(nodes, world)
+        await materialize_version(institute, world, "plain/g", A)
+        await materialize_version(north, world, "plain/d", A, run="3")
+        await materialize_version(north, world, "plain/d", A, run="4")
         # This step could read its input, and then failed.
-        failed = await asked(north, world, "plain/e", A, run="5")
+        failed = await request_permit(north, world, "plain/e", A, run="5")
         starts.record_start(north.core, StartRequest(failed.intent, "plain/e"))
         # These never ran: one was not begun, and one was refused.
-        await asked(north, world, "plain/f", A, run="6")
-        assert (await asked(north, world, "forbidden/x", A, run="7")).outcome == "refuse"
+        await request_permit(north, world, "plain/f", A, run="6")
+        assert (await request_permit(north, world, "forbidden/x", A, run="7")).outcome == "refuse"
         own = [(automation(NORTH), f"{NORTH}/plain/d", 2, 0), (automation(NORTH), f"{NORTH}/plain/e", 1, 1)]
         # The clinic has voted for both steps of the institute. It holds the result that a later step has read.
         g = f"{INSTITUTE}/plain/g"
@@ -100,11 +100,11 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
 
 @pytest.mark.slow
 async def test_what_was_made_from_an_asset_is_followed_across_organizations(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        await chain(nodes, world)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        await materialize_chain(nodes, world)
 
-        def made(node: RunningNode, name: str) -> list[tuple[str, int, list[str], int]]:
+        def made(node: VirtualTimeNode, name: str) -> list[tuple[str, int, list[str], int]]:
             rows = said(collect_derived_assets(node.core, name, EVER))["made"]
             return [(row["asset"], row["steps"], row["inputs"], row["versions"]) for row in rows]
 
@@ -116,11 +116,11 @@ async def test_what_was_made_from_an_asset_is_followed_across_organizations(auto
 
 @pytest.mark.slow
 async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH].core
-        first = await make(nodes[NORTH], world, "plain/a")
-        second = await make(nodes[NORTH], world, "plain/a", run="2")
+        first = await materialize_version(nodes[NORTH], world, "plain/a")
+        second = await materialize_version(nodes[NORTH], world, "plain/a", run="2")
         for version, member in ((first, SOUTH), (second, SOUTH), (second, "*")):
             for _ in range(2):
                 assert authorize_copy(
@@ -135,7 +135,7 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
             f"These partners can also use their copies outside of governed steps: {SOUTH}, every member."
         ]
         assert len(said(collect_asset_uses(north, first.hex(), EVER))["copies"]) == 1
-        await make(nodes[NORTH], world, "plain/z")
+        await materialize_version(nodes[NORTH], world, "plain/z")
         assert said(collect_derived_assets(north, "plain/z", EVER))["made"] == []
 
 
@@ -145,11 +145,11 @@ async def test_the_answer_names_what_no_record_tells(
 ) -> None:
     # Records are read in portions.
     monkeypatch.setattr("comity.node.views.uses.BATCH_SIZE", 2)
-    world = World(FOUR)
-    async with running(world) as nodes:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
-        await make(north, world, "plain/a")
-        await make(north, world, "plain/b", "plain/a")
+        await materialize_version(north, world, "plain/a")
+        await materialize_version(north, world, "plain/b", "plain/a")
         assert said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"] == []
         monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/plain/**",)))
         (observed,) = said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"]
@@ -171,19 +171,19 @@ async def test_the_answer_names_what_no_record_tells(
 
 
 def test_renewed_credentials_count_as_one_and_unbound_versions_are_counted() -> None:
-    world = World(FOUR)
-    north, core = world[NORTH], still(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    north, core = world[NORTH], create_standalone_core(world, NORTH)
     nothing = Content(digest=bytes(32), size=0, media_type="", bound_by="nothing")
-    made = north.actuate(permit_of(world, north.intent("plain/a")), content=nothing)
+    made = north.record_materialization(obtain_permit(world, north.intent("plain/a")), content=nothing)
     _, first = north.credentials["automation/main"]
     body = msgspec.structs.replace(decode_body(first), not_after=START + YEAR)
     renewed = north.owner.create_record("credential", body, START - 400, name="renewed")
-    world.tell(renewed)
+    world.distribute_records(renewed)
     for number, credential in enumerate((first, renewed), 1):
         item = OutputPartition(generation=number)
         group = PartitionGroup(asset=f"{NORTH}/plain/b", items=(item,), inputs=(made.id,), reversible=True)
         intent = north.intent(groups=(group,), run=f"run-{number}", credential=credential.id)
-        north.actuate(permit_of(world, intent))
+        north.record_materialization(obtain_permit(world, intent))
     core.admit_records([record.record for record in north.holdings.state.list_by_kind("credential")])
     core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
     answer = said(collect_asset_uses(core, "plain/a", EVER))

@@ -11,7 +11,16 @@ import pytest
 import trio
 from rich.console import Console
 
-from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
+from api_calls import (
+    PURPOSES_WITH_EXECUTION_MODES,
+    build_step_request,
+    materialize_and_invalidate,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
 from comity.node.cli.decisions.decision_output import print_reason
 from comity.node.cli.decisions.why import describe_permit_usage
 from comity.node.cli.decisions.why_asset_states import list_failure_messages
@@ -29,9 +38,9 @@ from comity.node.client import (
 )
 from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY
 from comity.protocol.serialization.identifiers import sha256
-from command_line import Said, comity
-from houses import RunningHouse, found, inhabited
-from world import NORTH, SOUTH, policy_body
+from command_line import CommandResult, run_comity
+from in_process_nodes import InProcessNode, create_coalition, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
 
 pytestmark = pytest.mark.slow_file
 
@@ -41,39 +50,41 @@ CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1
 
 @pytest.fixture
 async def house(place):
-    async with solo(place) as running:
+    async with run_solo_node(place) as running:
         yield running
 
 
-async def asked(house: RunningHouse, what: str, *words: object, status: int | None = 0) -> Said:
+async def asked(house: InProcessNode, what: str, *words: object, status: int | None = 0) -> CommandResult:
     return await trio.to_thread.run_sync(
-        lambda: comity("why", what, *words, "--home", house.home.path, status=status)
+        lambda: run_comity("why", what, *words, "--home", house.home.path, status=status)
     )
 
 
-async def told(house: RunningHouse, what: str, status: int | None = 0) -> Any:
+async def told(house: InProcessNode, what: str, status: int | None = 0) -> Any:
     return (await asked(house, what, "--json", status=status)).json
 
 
 @pytest.mark.quick
 async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
     words = "Nobody makes lists of patients."
-    async with solo(place, policy=policy_body(sentences={"never": words})) as house:
-        refused = await submit(house, step("forbidden/a"))
+    async with run_solo_node(place, policy=build_policy_body(sentences={"never": words})) as house:
+        refused = await submit_step(house, build_step_request("forbidden/a"))
         said = (await asked(house, refused.intent)).output
         assert f"because {words} [never] [forbidden_class]" in said
 
 
 @pytest.mark.quick
 async def test_a_run_that_was_answered_with_anothers_intent_shows_it(house):
-    first, second = [await submit(house, step("plain/a", run=run)) for run in ("run-1", "run-2")]
+    first, second = [
+        await submit_step(house, build_step_request("plain/a", run=run)) for run in ("run-1", "run-2")
+    ]
     assert second.intent == first.intent
     (each,) = (await told(house, "run-2"))["intents"]
     assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
 
 
 async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
-    await released(house)
+    await materialize_released_asset(house)
     said = await told(house, "released")
     assert (said["what"], said["name"], said["generation"]) == ("asset", f"{NORTH}/released", 1)
     (each,) = said["intents"]
@@ -91,7 +102,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
 
 async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
     outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
-    await submit(house, step("many", outputs=outputs))
+    await submit_step(house, build_step_request("many", outputs=outputs))
     refused = (await asked(house, "forbidden/x")).output
     assert ": refused" in refused
     assert "decided: refuse" in refused
@@ -112,9 +123,9 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
             f"run-{number}", "released", ["released"], f"sentence {number}", ["not_a_table"]
         )
 
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         for number in range(kept + 3):
-            await house.ask(partial(NodeClient.report_refusal, form=refusal(number)))
+            await house.call_api(partial(NodeClient.report_refusal, form=refusal(number)))
         await told(house, "run-0", status=1)
         said = await told(house, "released")
         newest = kept + 2
@@ -123,23 +134,23 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         text = (await asked(house, f"run-{newest}")).output
         assert f"  sentence {newest}\n    Who can fix it: " in text
         assert "\n    comity cause not_a_table\n" in text
-        await released(house)
+        await materialize_released_asset(house)
         assert (await told(house, "released"))["refused"] == []
         copy = RefusalRequest("run-1", "released", ["released"], "no copy", ["copy_not_agreed"])
-        await house.ask(partial(NodeClient.report_refusal, form=copy))
+        await house.call_api(partial(NodeClient.report_refusal, form=copy))
         text = (await asked(house, "run-1")).output
         assert "A copy was withheld from partners at " in text
         assert "in your code location" not in text
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalRequest(f"run-{code}", "report", ["report"], "no record", [code])
-            await house.ask(partial(NodeClient.report_refusal, form=form))
+            await house.call_api(partial(NodeClient.report_refusal, form=form))
             assert "with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
 async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
     names = {"quasi-identifiers": "Nobody is to be recognised."}
-    async with solo(place, policy=policy_body(sentences=names)) as house:
-        await released(house)
+    async with run_solo_node(place, policy=build_policy_body(sentences=names)) as house:
+        await materialize_released_asset(house)
         text = (await asked(house, "released")).output
         assert "; withheld: inst, age, meal_cal\n" in text
         for what in ("released.inst", f"{NORTH}/released.inst"):
@@ -158,8 +169,8 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
 
 
 async def test_a_run_has_the_intent_of_each_step(house):
-    await released(house)
-    await submit(house, step("patients", run="another-run", purpose="survival_study"))
+    await materialize_released_asset(house)
+    await submit_step(house, build_step_request("patients", run="another-run", purpose="survival_study"))
     wanted = {"run-1": ("run-1", {"released", "patients"}), "another": ("another-run", {"patients"})}
     for named, (run, steps) in wanted.items():
         said = await told(house, named)
@@ -169,8 +180,8 @@ async def test_a_run_has_the_intent_of_each_step(house):
 
 
 async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes_nothing(house):
-    await released(house)
-    before = await house.ask(lambda client: client.list_intents(), "reader")
+    await materialize_released_asset(house)
+    before = await house.call_api(lambda client: client.list_intents(), "reader")
     said = await told(house, "released")
     (each,) = said["intents"]
     intent = each["intent"]["intent"]
@@ -189,7 +200,7 @@ async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes
             assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
     for what in ("released", "run-1"):
         await asked(house, what)
-    assert await house.ask(lambda client: client.list_intents(), "reader") == before
+    assert await house.call_api(lambda client: client.list_intents(), "reader") == before
 
 
 @pytest.mark.quick
@@ -197,20 +208,20 @@ async def test_the_steps_of_a_run_are_in_order(house):
     """Each reads what the one before has made, within one second."""
     names = [f"plain/{letter}" for letter in "dacb"]
     for name, above in zip(names, [(), *((name,) for name in names)], strict=False):
-        await make(house, await submit(house, step(name, *above)), b"made")
+        await materialize_output(house, await submit_step(house, build_step_request(name, *above)), b"made")
     said = (await told(house, "run-1"))["intents"]
     assert [each["intent"]["step"] for each in said] == names
 
 
 async def test_a_record_that_no_intent_is_behind_is_named(house):
-    credential = await equip(house, assets=("plain/**",))
+    credential = await publish_automation_credential(house, assets=("plain/**",))
     refused = await asked(house, credential.id.hex(), status=1)
     assert "is a record of kind credential, and this node has no intent associated with it" in refused.errors
     assert f"comity record show {credential.id.hex()[:16]}" in refused.errors
 
 
 async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
-    answer = await submit(house, step("guarded", wait_s=0.0))
+    answer = await submit_step(house, build_step_request("guarded", wait_s=0.0))
     assert answer.outcome == "defer"
     said = await told(house, answer.intent[:8])
     assert said["intents"][0]["intent"]["standing"] == "deferred"
@@ -226,9 +237,9 @@ async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
 @pytest.mark.quick
 async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> None:
     other = sha256(b"other").hex()
-    async with solo(place, publishers=[NORTH]) as house:
-        answer = await submit(house, step("guarded", context=CONTEXT, wait_s=0.0))
-        (row,) = await house.ask(lambda client: client.list_waiting_intents(), "reader")
+    async with run_solo_node(place, publishers=[NORTH]) as house:
+        answer = await submit_step(house, build_step_request("guarded", context=CONTEXT, wait_s=0.0))
+        (row,) = await house.call_api(lambda client: client.list_waiting_intents(), "reader")
         # The step was measured, so `govern(defs)` is no advice.
         assert [each["deed"] for each in row["needs"]] == [UNAPPROVED_CODE_REMEDY]
         text = (await asked(house, answer.intent)).output
@@ -239,13 +250,13 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
             (other, DIGEST, "this code and these installed packages, but not in combination"),
         ):
             words = ("reference", "publish", "--code", code, "--distributions", installed)
-            await trio.to_thread.run_sync(partial(comity, *words, "--home", house.home.path))
+            await trio.to_thread.run_sync(partial(run_comity, *words, "--home", house.home.path))
             assert message in (await asked(house, answer.intent)).output
 
 
 async def test_a_refusal_says_each_cause_with_what_mends_it(house):
-    await equip(house, assets=("other/**",))
-    answer = await submit(house, step("patients", purpose="survival_study"))
+    await publish_automation_credential(house, assets=("other/**",))
+    answer = await submit_step(house, build_step_request("patients", purpose="survival_study"))
     assert answer.outcome == "refuse"
     text = (await asked(house, "patients")).output
     assert text.startswith(f"{NORTH}/patients was refused: the credential for ")
@@ -267,7 +278,7 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
 
 
 async def test_a_permit_that_nothing_was_made_under(house):
-    answer = await submit(house, step("patients", purpose="survival_study"))
+    answer = await submit_step(house, build_step_request("patients", purpose="survival_study"))
     assert answer.outcome == "execute"
     text = (await asked(house, "patients")).output
     assert "this node has no record of the step starting; the permit is valid until" in text
@@ -275,26 +286,28 @@ async def test_a_permit_that_nothing_was_made_under(house):
     expires = each["decision"]["expires"]
     assert f": permitted, and must start before {format_time(expires)}" in text
     assert describe_permit_usage(each, expires) == f"but the permit expired at {format_time(expires)}"
-    await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "patients")))
+    await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, "patients")))
     text = (await asked(house, "patients", "--full")).output
     assert "started: clinic-north.example/patients, attempt 1" in text
     assert "no record of the step starting" not in text
     assert ": permitted, and started at " in text
     assert "no result has been recorded yet. If the run has finished, fix the error shown in its log" in text
-    await make(house, answer, b"a")
+    await materialize_output(house, answer, b"a")
     assert "no result" not in (await asked(house, "patients")).output
 
 
 @pytest.mark.quick
 async def test_a_step_that_failed_is_told_only_what_mends_it(house):
-    await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
-    answer = await submit(house, step("released", "patients", purpose="survival_study"))
+    await materialize_output(
+        house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"a"
+    )
+    answer = await submit_step(house, build_step_request("released", "patients", purpose="survival_study"))
     begin = StartRequest(answer.intent, "released")
-    started = await house.ask(partial(NodeClient.start_output, form=begin))
+    started = await house.call_api(partial(NodeClient.start_output, form=begin))
     assert "No action is needed, because Comity filters" in (await asked(house, "released", "--full")).output
     words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
     form = RefusalRequest("run-1", "released", ["released"], words, ["obligation_column_missing"])
-    await house.ask(partial(NodeClient.report_refusal, form=form))
+    await house.call_api(partial(NodeClient.report_refusal, form=form))
     for what in ("released", "run-1", answer.intent):
         text = (await asked(house, what, "--full")).output
         assert (
@@ -308,7 +321,7 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
     assert not list_failure_messages(each, [])
     why = [CodedReason("check_failed")]
     gone = DiscardRequest(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
-    await house.ask(partial(NodeClient.record_discard, form=gone))
+    await house.call_api(partial(NodeClient.record_discard, form=gone))
     (each,) = (await told(house, answer.intent))["intents"]
     assert list_failure_messages(each, [])
 
@@ -316,24 +329,28 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
 @pytest.mark.quick
 async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
     outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
-    answer = await submit(house, step("both", outputs=outputs))
+    answer = await submit_step(house, build_step_request("both", outputs=outputs))
     first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
-    await house.ask(lambda client: client.start_output(StartRequest(answer.intent, second.outputs[0].asset)))
-    await make(house, first, b"a")
+    await house.call_api(
+        lambda client: client.start_output(StartRequest(answer.intent, second.outputs[0].asset))
+    )
+    await materialize_output(house, first, b"a")
     assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
-    await make(house, second, b"b")
+    await materialize_output(house, second, b"b")
     assert ": permitted, and written at 2" in (await asked(house, answer.intent)).output
 
 
 async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.attestation.state_machines.vote_request_records.VOTES_WAIT_S", 1.0)
-    async with inhabited(found(place, (NORTH, SOUTH)), NORTH) as houses:
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH)), NORTH) as houses:
         house = houses[NORTH]
-        await equip(house)
-        answer = await submit(house, step("patients", purpose="survival_study", wait_s=0.0))
+        await publish_automation_credential(house)
+        answer = await submit_step(
+            house, build_step_request("patients", purpose="survival_study", wait_s=0.0)
+        )
         with trio.fail_after(30):
             while (said := await told(house, answer.intent))["intents"][0]["intent"]["standing"] == "asking":
-                await house.ask(lambda client: client.get_step(answer.intent, 1.0))
+                await house.call_api(lambda client: client.get_step(answer.intent, 1.0))
         assert said["intents"][0]["intent"]["standing"] == "held"
         text = (await asked(house, answer.intent)).output
         assert text.startswith(f"{NORTH}/patients is undecided because too few members have voted")
@@ -343,9 +360,9 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
 
 
 async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> None:
-    async with inhabited(found(place, (NORTH, SOUTH))) as houses:
-        await equip(houses[NORTH])
-        await released(houses[NORTH])
+    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
+        await publish_automation_credential(houses[NORTH])
+        await materialize_released_asset(houses[NORTH])
         intent = (await told(houses[NORTH], "released"))["intents"][0]["intent"]["intent"]
         said = await told(houses[SOUTH], intent)
         assert said["intents"][0]["intent"]["member"] == NORTH
@@ -363,8 +380,8 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         found["intents"][0]["decision"]["votes_missing"] = [DIGEST, DIGEST]
         return found
 
-    async with solo(place) as house:
-        answer = await submit(house, step("plain/a"))
+    async with run_solo_node(place) as house:
+        answer = await submit_step(house, build_step_request("plain/a"))
         monkeypatch.setattr(NodeClient, "get_explanation", lacking)
         text = (await asked(house, answer.intent)).output
         assert f"with 3 votes (quorum 1): {NORTH} execute, 2 not stored on this node" in text
@@ -372,8 +389,10 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
 
 async def test_of_several_partitions_one_is_named(house):
     for key in ("2026-01-01", "2026-01-02"):
-        form = step("plain/day", outputs=[OutputSpec("plain/day", key)], run=f"run-{key}", context=CONTEXT)
-        answer = await submit(house, form)
+        form = build_step_request(
+            "plain/day", outputs=[OutputSpec("plain/day", key)], run=f"run-{key}", context=CONTEXT
+        )
+        answer = await submit_step(house, form)
         assert answer.outcome == "execute"
         await make_partition(house, answer.intent, key)
     several = await asked(house, "plain/day", status=1)
@@ -385,14 +404,14 @@ async def test_of_several_partitions_one_is_named(house):
     assert (none["actuation"], none["intents"]) == ("", [])
 
 
-async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
+async def make_partition(house: InProcessNode, intent: str, key: str) -> None:
     from comity.node.client import MaterializationRequest
 
-    started = await house.ask(lambda client: client.start_output(StartRequest(intent, "plain/day", key)))
+    started = await house.call_api(lambda client: client.start_output(StartRequest(intent, "plain/day", key)))
     made = MaterializationRequest(
         intent, started.start, "plain/day", sha256(key.encode()).hex(), 3, "text/csv", key
     )
-    await house.ask(lambda client: client.record_materialization(made))
+    await house.call_api(lambda client: client.record_materialization(made))
 
 
 @pytest.mark.quick
@@ -406,7 +425,9 @@ async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
 
 @pytest.mark.quick
 async def test_what_is_not_found_names_the_nearest(house):
-    await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
+    await materialize_output(
+        house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"patients"
+    )
     refused = await asked(house, "patinets", status=1)
     assert "no run, asset, or ID named 'patinets'" in refused.errors
     assert "If it is an asset, it is ungoverned" in refused.errors.splitlines()[0]
@@ -426,8 +447,10 @@ async def test_what_is_not_found_names_the_nearest(house):
 
 
 async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path) -> None:
-    async with solo(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as house:
-        first, _ = await found_wrong(house)
+    async with run_solo_node(
+        place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
+    ) as house:
+        first, _ = await materialize_and_invalidate(house)
         said = await told(house, "plain/a")
         assert (said["generation"], said["wrong"]["generation"], said["wrong"]["state"]) == (
             1,
@@ -457,19 +480,19 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
 @pytest.mark.quick
 async def test_a_marked_version_is_told_as_lineage_tells_it(house):
     """What it was made from was found wrong; and the credential under which it was made was taken back."""
-    await make(house, await submit(house, step("plain/a")), b"a")
-    answer = await submit(house, step("plain/b", "plain/a", run="run-2"))
-    await make(house, answer, b"b")
+    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
+    answer = await submit_step(house, build_step_request("plain/b", "plain/a", run="run-2"))
+    await materialize_output(house, answer, b"b")
     assert "tainted" not in (await asked(house, "plain/b")).output
     failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
-    await house.ask(lambda client: client.publish_verification(failed), "operator")
+    await house.call_api(lambda client: client.publish_verification(failed), "operator")
     credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
-    revoke = partial(comity, "credential", "revoke", credential, "--home", house.home.path)
+    revoke = partial(run_comity, "credential", "revoke", credential, "--home", house.home.path)
     await trio.to_thread.run_sync(revoke)
     with trio.fail_after(30):
         while len((await told(house, "plain/b"))["marks"]) < 2:
             pass
-    show = partial(comity, "lineage", "show", "plain/b", "--home", house.home.path)
+    show = partial(run_comity, "lineage", "show", "plain/b", "--home", house.home.path)
     shown = (await trio.to_thread.run_sync(show)).output.split(f"{NORTH}/plain/a ")[0]
     marks = {line.strip() for line in shown.splitlines() if "tainted: " in line}
     assert len(marks) == 2
@@ -479,11 +502,11 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(house):
 
 
 async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
-    await make(house, await submit(house, step("plain/a")), b"a")
+    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
     made = (await told(house, "plain/a"))["actuation"]
     failed = CheckRequest("plain/a", made, "row_count", passed=False)
-    assert (await house.ask(lambda client: client.record_check(failed))).counts
-    refused = await submit(house, step("plain/b", "plain/a", run="run-2"))
+    assert (await house.call_api(lambda client: client.record_check(failed))).counts
+    refused = await submit_step(house, build_step_request("plain/b", "plain/a", run="run-2"))
     (cause,) = refused.causes
     assert cause.parameters == {
         "member": NORTH, "asset": f"{NORTH}/plain/a", "generation": 1, "check": "row_count",
@@ -493,15 +516,15 @@ async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
     assert f"comity lineage show {NORTH}/plain/a\n" in text
     assert "ASSET" not in text
     listed = await trio.to_thread.run_sync(
-        lambda: comity("verification", "list", "plain/a", "--home", house.home.path)
+        lambda: run_comity("verification", "list", "plain/a", "--home", house.home.path)
     )
     assert "asset_check row_count" in listed.output
 
 
 @pytest.mark.quick
 async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(house):
-    await released(house)
-    await submit(house, step("copied", "released"))
+    await materialize_released_asset(house)
+    await submit_step(house, build_step_request("copied", "released"))
     text = (await asked(house, "copied")).output
     assert (
         f"No policy lists this asset. It inherits the class released from its input {NORTH}/released." in text

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import make, solo, step, submit
+from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
 from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
-from command_line import comity
-from houses import RunningHouse
-from world import policy_body
+from command_line import run_comity
+from in_process_nodes import InProcessNode
+from memory_coalition import build_policy_body
 
 RULES = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -28,11 +28,11 @@ ASSETS = (
     AssetRule("*/export", "outgoing"),
     AssetRule("*/**", "internal"),
 )
-POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
+POLICY = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 
-async def why(house: RunningHouse, what: str) -> str:
-    said = await trio.to_thread.run_sync(lambda: comity("why", what, "--full", "--home", house.home.path))
+async def why(house: InProcessNode, what: str) -> str:
+    said = await trio.to_thread.run_sync(lambda: run_comity("why", what, "--full", "--home", house.home.path))
     return " ".join(said.output.split())
 
 
@@ -41,9 +41,15 @@ def test_the_lint_knows_that_a_class_follows_into_an_asset() -> None:
 
 
 async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> None:
-    async with solo(place, policy=POLICY) as house:
-        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
-        await make(house, await submit(house, step("export", "patients", purpose="care")), b"export")
+    async with run_solo_node(place, policy=POLICY) as house:
+        await materialize_output(
+            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+        )
+        await materialize_output(
+            house,
+            await submit_step(house, build_step_request("export", "patients", purpose="care")),
+            b"export",
+        )
         assert (await why(house, "export.Name")).startswith(
             "The permit for clinic-north.example/export drops the column Name: a rule does not allow these"
             " columns in this asset [personal-stays]. Comity did not observe the columns of this version."
@@ -57,9 +63,12 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
 
 @pytest.mark.slow
 async def test_a_request_is_found_behind_many_newer_ones(place: Path) -> None:
-    async with solo(place, policy=POLICY) as house:
+    async with run_solo_node(place, policy=POLICY) as house:
         # Intents of one second are ordered by their ids, so any of them can be the oldest.
-        asked = [await submit(house, step(f"a{n}", purpose="care", run=f"the-{n}-th-run")) for n in range(5)]
+        asked = [
+            await submit_step(house, build_step_request(f"a{n}", purpose="care", run=f"the-{n}-th-run"))
+            for n in range(5)
+        ]
         for number, answer in enumerate(asked):
             for what in (f"a{number}", f"a{number}.days", f"the-{number}-th"):
                 assert f"Intent {answer.intent[:16]}" in await why(house, what)

@@ -10,14 +10,21 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
+from api_calls import (
+    PURPOSES_WITH_EXECUTION_MODES,
+    build_step_request,
+    materialize_and_invalidate,
+    materialize_output,
+    run_solo_node,
+    submit_step,
+)
 from comity.node.cli.decisions.why_asset_states import AssetState, AssetSummary
 from comity.node.cli.decisions.why_summary import _format_column_summary
 from comity.node.client import ColumnAnnotationSpec, NodeClient, OutputSpec, RefusalRequest, StartRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
-from command_line import comity
-from houses import RunningHouse
-from world import NORTH, policy_body
+from command_line import run_comity
+from in_process_nodes import InProcessNode
+from memory_coalition import NORTH, build_policy_body
 
 pytestmark = pytest.mark.slow
 
@@ -42,38 +49,42 @@ ASSETS = (
     AssetRule("*/**", "internal"),
 )
 STAYS = "Personal columns stay in the organization."
-POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),), sentences={"personal-stays": STAYS})
+POLICY = build_policy_body(
+    RULES, assets=ASSETS, purposes=(Purpose("care"),), sentences={"personal-stays": STAYS}
+)
 BECAUSE = f"{STAYS} [personal-stays]"
 
 
-async def why(house: RunningHouse, *words: str) -> list[str]:
-    said = await trio.to_thread.run_sync(lambda: comity("why", *words, "--home", house.home.path))
+async def why(house: InProcessNode, *words: str) -> list[str]:
+    said = await trio.to_thread.run_sync(lambda: run_comity("why", *words, "--home", house.home.path))
     assert re.findall(r"\b(?:promoted|actuation|extent|bound)s?\b", said.output, re.IGNORECASE) == []
     return said.output.replace(f"{NORTH}/", "").splitlines()
 
 
-async def first(house: RunningHouse, *words: str) -> str:
+async def first(house: InProcessNode, *words: str) -> str:
     return (await why(house, *words))[0]
 
 
 async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> None:
-    async with solo(place, policy=POLICY) as house:
+    async with run_solo_node(place, policy=POLICY) as house:
         assert (
             await first(house, "out/a")
             == "out/a is governed, but this node has no record of any request or write for it."
         )
-        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
+        await materialize_output(
+            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+        )
         assert await first(house, "patients") == "patients was written without restrictions."
-        answer = await submit(house, step("out/a", "patients", purpose="care"))
+        answer = await submit_step(house, build_step_request("out/a", "patients", purpose="care"))
         permitted = "out/a was permitted without the columns in the class personal"
         assert await first(house, "out/a") == f"{permitted}, but no write has been recorded yet: {BECAUSE}"
         assert await first(house, "out/a.email") == (
             f"The permit for out/a drops the column email: {BECAUSE} No write has been recorded."
         )
-        await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "out/a")))
+        await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, "out/a")))
         assert "its step has started, but no write has been recorded" in await first(house, "out/a")
         written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
-        await make(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
+        await materialize_output(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
         line = f"out/a was written without the column email: {BECAUSE}"
         lines = await why(house, "out/a")
         assert (lines[0], len(lines)) == (line, 9)
@@ -96,14 +107,22 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
     renamed = OutputSpec(
         "cleaned", columns=["contact", "days"], column_notes=[ColumnAnnotationSpec("contact", [], ["email"])]
     )
-    async with solo(place, policy=POLICY) as house:
-        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
-        await make(
-            house, await submit(house, step("cleaned", "patients", purpose="care", outputs=[renamed])), b"c"
+    async with run_solo_node(place, policy=POLICY) as house:
+        await materialize_output(
+            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+        )
+        await materialize_output(
+            house,
+            await submit_step(
+                house, build_step_request("cleaned", "patients", purpose="care", outputs=[renamed])
+            ),
+            b"c",
         )
         outputs = [OutputSpec("out/b", columns=["contact", "days"])]
-        await make(
-            house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
+        await materialize_output(
+            house,
+            await submit_step(house, build_step_request("out/b", "cleaned", purpose="care", outputs=outputs)),
+            b"b",
         )
         assert (await why(house, "out/b.contact"))[:2] == [
             (
@@ -116,8 +135,12 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
 
 async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
     outputs = [OutputSpec("blurred", columns=["patient_id", "ward", "days"])]
-    async with solo(place, policy=POLICY) as house:
-        await make(house, await submit(house, step("blurred", purpose="care", outputs=outputs)), b"b")
+    async with run_solo_node(place, policy=POLICY) as house:
+        await materialize_output(
+            house,
+            await submit_step(house, build_step_request("blurred", purpose="care", outputs=outputs)),
+            b"b",
+        )
         assert (await first(house, "blurred")).startswith(
             "blurred was written with the column ward masked, with the column patient_id pseudonymized and with the"
             " column days generalized: "
@@ -131,13 +154,15 @@ async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
 
 
 async def test_outcomes_without_a_new_version(place: Path) -> None:
-    async with solo(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as house:
-        await found_wrong(house)
+    async with run_solo_node(
+        place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
+    ) as house:
+        await materialize_and_invalidate(house)
         assert await first(house, "plain/a") == (
             f"plain/a was invalidated: {NORTH} reported that it failed verification (row_count_wrong)."
             " Generation 1 is used instead."
         )
-        await submit(house, step("forbidden/a", run="run-3"))
+        await submit_step(house, build_step_request("forbidden/a", run="run-3"))
         assert (
             await first(house, "forbidden/a")
             == "forbidden/a was refused: forbidden_class, from the rule never."
@@ -145,14 +170,20 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
         assert (await first(house, "forbidden/a.x")).startswith(
             "There is no record of what happened to the column x. forb"
         )
-        await submit(house, step("pooled", run="run-4", purpose="survival_study", wait_s=0.3))
+        await submit_step(
+            house, build_step_request("pooled", run="run-4", purpose="survival_study", wait_s=0.3)
+        )
         assert (await first(house, "run-4")).startswith(
             "Run run-4: pooled is deferred: it needs approval from "
         )
-        await make(house, await submit(house, step("plain/b", run="run-5", purpose="survival_study")), b"b")
-        await submit(house, step("plain/b", run="run-6", purpose="survival_study"))
+        await materialize_output(
+            house,
+            await submit_step(house, build_step_request("plain/b", run="run-5", purpose="survival_study")),
+            b"b",
+        )
+        await submit_step(house, build_step_request("plain/b", run="run-6", purpose="survival_study"))
         form = RefusalRequest("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
-        await house.ask(partial(NodeClient.report_refusal, form=form))
+        await house.call_api(partial(NodeClient.report_refusal, form=form))
         assert await first(house, "run-6") == (
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
         )

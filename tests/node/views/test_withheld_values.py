@@ -5,12 +5,12 @@ from __future__ import annotations
 from comity.node.store.rows import DAY_S, IntentRow, WithheldRow
 from comity.node.views.withheld_values import PAGE_ROWS, get_withheld_values_page
 from comity.protocol.serialization.identifiers import sha256
-from nodes import still
-from world import NORTH, START, World
+from memory_coalition import NORTH, START, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
 
 
 def test_no_entry_is_left_out_between_pages_and_old_values_are_erased() -> None:
-    core = still(World((NORTH,)), NORTH)
+    core = create_standalone_core(MemoryCoalition((NORTH,)), NORTH)
     long = tuple(str(number) * 60_000 for number in range(10))
     for number in range(PAGE_ROWS + 5):
         intent = sha256(str(number).encode())

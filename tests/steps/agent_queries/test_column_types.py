@@ -15,7 +15,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 
-from agents import POLICY, RULES, agent, put, serving
+from agents import POLICY, RULES, create_agent, create_query_member, write_asset_version
 from comity.node.client import CodedReason, PermittedOutput, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import ExtractTableSpec
@@ -29,8 +29,8 @@ from comity.steps.tables.arrow import convert_to_arrow, serialize_table
 from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
-from permits import permit_of
-from studies import studies
+from permits import build_permitted_output
+from study_coalitions import run_study_harness
 
 ALL = PermittedOutput("a.example/t", "", "execute", [], True, [])
 RISKS = ["low", "medium", "high"]
@@ -191,7 +191,7 @@ def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
 
 @pytest.mark.slow
 def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_path: Path) -> None:
-    without_name = permit_of(ALL.asset, ["x"], [])
+    without_name = build_permitted_output(ALL.asset, ["x"], [])
     extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
     assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'x'\. .* a single order"):
@@ -208,7 +208,7 @@ def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: An
 def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> None:
     flagged = [CodedReason("without_flagged", {"column": "gone"})]
     table = risks(*RISKS).assign(gone=[False, True, False])
-    extract = Extract(tmp_path, table, permitted=permit_of(ALL.asset, [], flagged))
+    extract = Extract(tmp_path, table, permitted=build_permitted_output(ALL.asset, [], flagged))
     assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
     assert extract.answer("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
     assert extract.made("SELECT x FROM t WHERE x = 'low'")["x"].combine_chunks().dictionary.to_pylist() == [
@@ -221,7 +221,7 @@ def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
         [CodedReason("pseudonym", {"column": "x", "key": "own"})],
         PermitValues({"own": bytes(32)}),
     )
-    permitted = permit_of(ALL.asset, [], terms, values=values)
+    permitted = build_permitted_output(ALL.asset, [], terms, values=values)
     extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
 
@@ -274,10 +274,14 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
 
 @pytest.mark.slow
 def test_an_agent_reads_what_it_has_made_in_the_same_types() -> None:
-    with studies() as here:
-        member = serving(here)
-        here.found("own", [member], POLICY, RULES)
-        put(member, "beds", {"beds": [10, 20], "waited": [timedelta(hours=1), timedelta(hours=2)]})
-        one = agent(member)
-        one.call("make", sql="SELECT sum(beds) AS beds, avg(waited) AS waited FROM beds", asset="drafts/sums")
-        assert one.rows("SELECT beds // 7, waited FROM drafts.sums") == [(4, "01:30:00")]
+    with run_study_harness() as here:
+        member = create_query_member(here)
+        here.create_coalition("own", [member], POLICY, RULES)
+        write_asset_version(
+            member, "beds", {"beds": [10, 20], "waited": [timedelta(hours=1), timedelta(hours=2)]}
+        )
+        one = create_agent(member)
+        one.call_tool(
+            "make", sql="SELECT sum(beds) AS beds, avg(waited) AS waited FROM beds", asset="drafts/sums"
+        )
+        assert one.query_rows("SELECT beds // 7, waited FROM drafts.sums") == [(4, "01:30:00")]

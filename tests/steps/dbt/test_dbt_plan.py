@@ -11,10 +11,10 @@ import pytest
 from comity.node.client import CodedReason
 from comity.steps.dbt.__main__ import main
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, read_plan, write_plan
-from permits import permit_of
+from permits import build_permitted_output
 
 PLAN = DbtPlan(
-    {"model.a.b": permit_of("x/b", ["id"], [CodedReason("min_count", {"least": 3})])},
+    {"model.a.b": build_permitted_output("x/b", ["id"], [CodedReason("min_count", {"least": 3})])},
     ["model.a.c"],
     "results",
 )

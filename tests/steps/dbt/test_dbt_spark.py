@@ -11,7 +11,7 @@ import pytest
 import dbt_projects
 from comity.node.client import CodedReason
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan
-from permits import permit_of
+from permits import build_permitted_output
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,8 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
     target = {"type": "spark", "method": "session", "schema": "shop", "host": "none"}
     dbt_projects.write_project(tmp_path, target, {f"models/{name}.sql": sql for name, sql in MODELS.items()})
     permits = {
-        f"model.shop.{name}": permit_of(name, ["id", "ward"], OBLIGATIONS.get(name, ())) for name in MODELS
+        f"model.shop.{name}": build_permitted_output(name, ["id", "ward"], OBLIGATIONS.get(name, ()))
+        for name in MODELS
     }
     write_plan(tmp_path / "plan", DbtPlan(permits, [], str(tmp_path / "results")))
     done = subprocess.run(

@@ -15,8 +15,8 @@ import pytest
 from comity.node.client import CodedReason, PermittedOutput
 from comity.steps.storage.content_digest import compute_content_digest
 from dbt_projects import GovernedRun, write_project
-from permits import permit_of
-from postgresql import postgresql
+from permits import build_permitted_output
+from postgresql_server import run_postgresql
 
 # One worker imports dbt for all tests of this group.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("dbt")]
@@ -101,7 +101,7 @@ PROGRAM = "def model(dbt, session):\n    return session.sql('select 1 as id, 2 a
 
 
 def permit(*columns: str, **obligation: dict[str, Any]) -> PermittedOutput:
-    return permit_of(
+    return build_permitted_output(
         "clinic/it", list(columns), [CodedReason(code, terms) for code, terms in obligation.items()]
     )
 
@@ -178,7 +178,7 @@ def database(kind: str, folder: Any) -> Iterator[tuple[dict[str, Any], Any]]:
         path = str(folder / "shop.duckdb")
         yield {"type": "duckdb", "path": path, "threads": 4}, lambda: duckdb.connect(path)
         return
-    with postgresql("UTC") as url:
+    with run_postgresql("UTC") as url:
         login = {"host": url.partition("host=")[2], "user": "comity", "dbname": "postgres"}
         target = {"type": "postgres", "port": 5432, "password": "-", "schema": "main", "threads": 4}
         yield target | login, lambda: psycopg2.connect(**login)

@@ -18,8 +18,8 @@ from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailabl
 from comity.steps.engines.publishing import publish_query, require_publishable
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
-from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
-from warehouses import warehouse_of
+from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, publish_test_query
+from warehouses import create_warehouse
 
 pytestmark = pytest.mark.slow_file
 
@@ -41,12 +41,12 @@ OBLIGED = replace(
 
 @pytest.fixture(params=FAST_ENGINES)
 def warehouse(request):
-    return warehouse_of(request.param)
+    return create_warehouse(request.param)
 
 
 def refusal(*arguments) -> str:
     with pytest.raises(UnwritableError) as raised:
-        published(*arguments)
+        publish_test_query(*arguments)
     return raised.value.cause.code
 
 
@@ -56,12 +56,12 @@ def test_each_adapter_that_restricts_is_listed():
 
 
 def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
-    first = published(warehouse, "export", PEOPLE, WHOLE).contents[""]
+    first = publish_test_query(warehouse, "export", PEOPLE, WHOLE).contents[""]
     warehouse.run("create view {s}.seen as select * from {s}.export")
     # The query reads its own table, and the permit has become stricter.
-    second = published(warehouse, "export", "select id + 5 as id, email from {s}.export", NO_EMAIL).contents[
-        ""
-    ]
+    second = publish_test_query(
+        warehouse, "export", "select id + 5 as id, email from {s}.export", NO_EMAIL
+    ).contents[""]
     assert warehouse.rows("seen") == [(6, None), (7, None)]
     assert (second.rows, list(second.columns)) == (2, ["id"])
     with open_table(warehouse.table("export"), "asset") as target:
@@ -78,7 +78,7 @@ def test_a_partition_replaces_its_own_rows(warehouse):
     def write(day: int, number: int, of: int = 0):
         window = datetime(2025, 1, of or day, tzinfo=UTC), datetime(2025, 1, (of or day) + 1, tzinfo=UTC)
         sql = f"select date '2025-01-0{day}' as seen, 'a' as ward, {number} as n"
-        return published(warehouse, "days", sql, WHOLE, {"key": {"seen": window, "ward": "a"}})
+        return publish_test_query(warehouse, "days", sql, WHOLE, {"key": {"seen": window, "ward": "a"}})
 
     assert [write(*each).contents["key"].rows for each in ((1, 10), (2, 20), (1, 11))] == [1, 1, 1]
     with pytest.raises(UnwritableError, match="outside this run's partitions"):
@@ -95,7 +95,7 @@ def test_hard_names_stay_names(warehouse):
             engine.quote_identifier(name),
         )
     for _ in range(2):
-        found = published(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
+        found = publish_test_query(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
     assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
 
 
@@ -121,7 +121,7 @@ def test_a_digest_binds_each_cell_and_no_order(warehouse):
 
 @pytest.mark.quick
 def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
-    published(warehouse, "export", PEOPLE, WHOLE)
+    publish_test_query(warehouse, "export", PEOPLE, WHOLE)
     for sql, code in {
         "select 1 as id": "columns_changed",
         "select 'x' as id, 'y' as email": "columns_changed",
@@ -130,7 +130,9 @@ def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
     }.items():
         assert refusal(warehouse, "export", sql, WHOLE) == code
     with pytest.raises(EngineFailedError) as raised:
-        published(warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL)
+        publish_test_query(
+            warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL
+        )
     assert "mail.example" not in str(raised.value)
     assert not isinstance(raised.value, EngineUnavailableError)
     assert warehouse.rows("export") == [(1, "ada@mail.example"), (2, "bo@mail.example")]
@@ -177,7 +179,7 @@ def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
         with warehouse.connection() as connection:
             connection.execute("checkpoint")
     permit = replace(OBLIGED, obligations=[CodedReason("coarser", {"column": "age", "step": 10})])
-    published(warehouse, "export", "select age from {s}.ages where n <> 7", permit)
+    publish_test_query(warehouse, "export", "select age from {s}.ages where n <> 7", permit)
     assert warehouse.run("select distinct age from {s}.export") == [("40",)]
 
 
@@ -190,7 +192,7 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
         CodedReason("pseudonym", {"column": "id"}),
         CodedReason("min_group_rows", {"column": "id", "rows": 2}),
     ]
-    found = published(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
+    found = publish_test_query(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
     rows = warehouse.rows("export")
     assert min(map(rows.count, rows)) >= 2
     assert len(rows) + found.restricted.rows_withheld == 12 * 12
@@ -212,13 +214,13 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
 @in_every_engine
 def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
     with pytest.raises(EngineFailedError, match=r"(?i)misspelled") as raised:
-        published(warehouse, "export", "select misspelled as id", NO_EMAIL)
+        publish_test_query(warehouse, "export", "select misspelled as id", NO_EMAIL)
     assert not isinstance(raised.value, EngineUnavailableError)
 
 
 def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
     permit = replace(OBLIGED, obligations=OBLIGED.obligations[:1])
-    published(warehouse, "export", PEOPLE, permit)
+    publish_test_query(warehouse, "export", PEOPLE, permit)
     before = warehouse.rows("export")
     warehouse.run("create view {s}.seen as select * from {s}.export")
     for sql in (
@@ -227,8 +229,8 @@ def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
         "select id, upper(email) as email from {s}.export",
     ):
         with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
-            published(warehouse, "export", sql, permit)
-    published(warehouse, "export", f"{PEOPLE} where id in (select id from {{s}}.export)", permit)
+            publish_test_query(warehouse, "export", sql, permit)
+    publish_test_query(warehouse, "export", f"{PEOPLE} where id in (select id from {{s}}.export)", permit)
     assert warehouse.rows("export") == before
 
 

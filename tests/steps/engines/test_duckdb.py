@@ -23,15 +23,15 @@ from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.publishing import publish_query
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.tables.formats import UnwritableError
-from permits import permit_of
-from publishing import only
-from warehouse_clinic import PATIENTS, materialize, running_clinic
+from permits import build_permitted_output
+from query_publishing import build_column_permit
+from warehouse_clinic import PATIENTS, materialize_governed, run_warehouse_clinic
 
 pytestmark = pytest.mark.slow_file
 
-ALL = permit_of("t", [], [])
-ONLY_ID = permit_of("t", ["id"], [])
-PSEUDONYMS = permit_of(
+ALL = build_permitted_output("t", [], [])
+ONLY_ID = build_permitted_output("t", ["id"], [])
+PSEUDONYMS = build_permitted_output(
     "t", [], [CodedReason("pseudonym", {"columns": "v"})], PermitValues({"own": bytes(range(32))})
 )
 
@@ -82,12 +82,12 @@ def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp
     def export() -> comity.Query:
         return comity.Query("select * from patients")
 
-    with running_clinic() as node:
+    with run_warehouse_clinic() as node:
         resources, data = (
             {"warehouse": DuckDBResource(database=file)},
             {"**": comity.Table("{name}", "warehouse")},
         )
-        assert materialize(node, [patients, export], resources=resources, data=data).success
+        assert materialize_governed(node, [patients, export], resources=resources, data=data).success
     assert opens_elsewhere(file)
     with duckdb.connect(file) as connection:
         assert rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
@@ -208,7 +208,7 @@ def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
 
 
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
-    groups = permit_of("t", [], [CodedReason("min_group_rows", {"column": "v", "rows": 2})])
+    groups = build_permitted_output("t", [], [CodedReason("min_group_rows", {"column": "v", "rows": 2})])
     db.execute("create type illness as enum ('a', 'rare')")
     sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::illness as v)"
     write(db, sql, groups)
@@ -266,7 +266,7 @@ def test_a_collation_hides_no_value_from_a_check(db):
 
 def test_a_time_with_a_zone_counts_in_utc(db):
     db.execute("set TimeZone = 'Asia/Tokyo'")
-    coarse = permit_of("t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})])
+    coarse = build_permitted_output("t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})])
     write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", coarse)
     assert rows(db) == [(2020,)]
 
@@ -362,8 +362,10 @@ def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
         connection.execute("create table made as select json('{}') as id")
         for keeps_class in (False, True):
             with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
-                restrict_table(connection.sql("from made"), only("id"), preserve_type=keeps_class)
+                restrict_table(
+                    connection.sql("from made"), build_column_permit("id"), preserve_type=keeps_class
+                )
     with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
         DuckDBStorage(tmp_path / "own.duckdb").import_written_table(
-            WrittenTable(tmp_path / "written.duckdb", "made"), only("id")
+            WrittenTable(tmp_path / "written.duckdb", "made"), build_column_permit("id")
         )

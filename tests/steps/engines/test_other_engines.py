@@ -16,9 +16,9 @@ from comity.steps.engines.connections import connect_engine
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError
-from engine_contract import published
-from warehouse_clinic import running_clinic, step
-from warehouses import Warehouse, in_engines, warehouse_of
+from engine_contract import publish_test_query
+from warehouse_clinic import open_step, run_warehouse_clinic
+from warehouses import Warehouse, create_warehouse, parametrize_engines
 
 WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 PATIENTS = "select 1 as id, 'ada@mail.example' as email, 'A' as ward, 3 as days"
@@ -54,32 +54,32 @@ def sqlite(request, tmp_path):
 def test_only_an_unrestricted_query_is_published(sqlite):
     patients = comity.Asset("patients", table=sqlite.table("patients"))
     export, worked = comity.Asset("out/export", table=sqlite.table("export")), []
-    with running_clinic() as node:
-        with step(node, outputs=[patients]) as block:
+    with run_warehouse_clinic() as node:
+        with open_step(node, outputs=[patients]) as block:
             block.write("patients", comity.Query(PATIENTS))
         with (
             pytest.raises(ComityError, match="cannot restrict queries in sqlite3"),
-            step(node, inputs=[patients], outputs=[export]),
+            open_step(node, inputs=[patients], outputs=[export]),
         ):
             worked.append(True)
-        assert node.version("patients")["columns"] == ["id", "email", "ward", "days"]
+        assert node.get_latest_version("patients")["columns"] == ["id", "email", "ward", "days"]
     assert (worked, sqlite.run("select name from sqlite_master")) == ([], [("patients",)])
 
 
 def test_rows_are_replaced_whole_or_not_at_all(sqlite):
     sqlite.run("create table export (id integer check (id < 9))")
-    content = published(sqlite, "export", "select 1 as id", WHOLE).contents[""]
+    content = publish_test_query(sqlite, "export", "select 1 as id", WHOLE).contents[""]
     assert (content.digest, content.rows) == (UNBOUND.digest, 1)
     assert f"dialect={sqlite.dialect};" in content.media_type
     with pytest.raises(EngineFailedError, match="is unchanged"):
-        published(sqlite, "export", "select 2 as id union all select 9", WHOLE)
+        publish_test_query(sqlite, "export", "select 2 as id union all select 9", WHOLE)
     assert sqlite.rows("export") == [(1,)]
 
 
 def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
     sqlite.run("create table days as select '2024-12-30' as day, 1 as n union all select '2024-12-31', 2")
     window = datetime(2024, 12, 31, tzinfo=UTC), datetime(2025, 1, 1, tzinfo=UTC)
-    published(sqlite, "days", "select '2024-12-31' as day, 3 as n", WHOLE, {"key": {"day": window}})
+    publish_test_query(sqlite, "days", "select '2024-12-31' as day, 3 as n", WHOLE, {"key": {"day": window}})
     assert sqlite.rows("days") == [("2024-12-30", 1), ("2024-12-31", 3)]
 
 
@@ -93,23 +93,23 @@ def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
 def test_a_table_that_would_change_another_is_refused(sqlite, statement):
     sqlite.run("create table export (id integer primary key)", statement)
     with pytest.raises(UnwritableError, match="trigger, or is referenced by a foreign key"):
-        published(sqlite, "export", "select 1 as id", WHOLE)
+        publish_test_query(sqlite, "export", "select 1 as id", WHOLE)
 
 
-@pytest.mark.parametrize("dialect", in_engines("postgresql"))
+@pytest.mark.parametrize("dialect", parametrize_engines("postgresql"))
 def test_an_unknown_driver_gets_standard_sql(dialect):
-    known = warehouse_of(dialect)
+    known = create_warehouse(dialect)
     with known.connection() as real:
         other = Warehouse("", Unknown(real), known.schema)
         for number in (1, 2):
-            published(other, "export", f"select {number} as id", WHOLE)
+            publish_test_query(other, "export", f"select {number} as id", WHOLE)
         assert known.rows("export") == [(2,)]
         known.run(
             "alter table {s}.export add unique (id)",
             "create table {s}.visits (id int references {s}.export (id))",
         )
         with pytest.raises(UnwritableError, match="trigger, or is referenced by a foreign key"):
-            published(other, "export", "select 3 as id", WHOLE)
+            publish_test_query(other, "export", "select 3 as id", WHOLE)
 
 
 def test_a_connection_that_cannot_roll_back_replaces_nothing():
@@ -117,7 +117,7 @@ def test_a_connection_that_cannot_roll_back_replaces_nothing():
         real.execute("create table export as select 1 as id")
         real.set_authorizer(lambda action, *_: sqlite3.SQLITE_IGNORE * (action == sqlite3.SQLITE_TRANSACTION))
         with pytest.raises(UnwritableError, match="did not roll back"):
-            published(Warehouse("", real, "main"), "export", "select 2 as id", WHOLE)
+            publish_test_query(Warehouse("", real, "main"), "export", "select 2 as id", WHOLE)
         assert real.execute("select * from export").fetchall() == [(1,)]
 
 

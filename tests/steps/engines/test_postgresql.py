@@ -23,11 +23,17 @@ from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailabl
 from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
-from permits import permit_of
-from publishing import KEY, only, pseudonyms, refusal, written
-from studies import eventually
-from warehouse_clinic import CODE, running_clinic, step
-from warehouses import warehouse_of
+from permits import build_permitted_output
+from query_publishing import (
+    KEY,
+    build_column_permit,
+    build_pseudonym_permit,
+    capture_publish_refusal,
+    publish_and_read,
+)
+from study_coalitions import wait_until_truthy
+from warehouse_clinic import CODE, open_step, run_warehouse_clinic
+from warehouses import create_warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("postgresql")]
 
@@ -56,7 +62,7 @@ with comity.step(home=home, code_root=code, purpose="study", outputs=[output]) a
 
 @pytest.fixture
 def warehouse():
-    made = warehouse_of("postgresql")
+    made = create_warehouse("postgresql")
     made.run("create table {s}.t as select 1 as id, 'ada@mail.example' as email")
     return made
 
@@ -81,12 +87,12 @@ def holding(warehouse, statement="select pg_advisory_xact_lock(45)"):
 def waiting(warehouse, count=1):
     """The processes of the server that wait for a lock, as soon as there are so many."""
     sql = f"select array_agg(pid) from pg_locks where not granted having count(*) = {count}"
-    return eventually(lambda: warehouse.run(sql))[0][0]
+    return wait_until_truthy(lambda: warehouse.run(sql))[0][0]
 
 
 def failure(warehouse, sql):
     with pytest.raises(EngineFailedError) as caught:
-        written(warehouse, sql, only("id"))
+        publish_and_read(warehouse, sql, build_column_permit("id"))
     assert warehouse.rows("t") == OLD
     assert "mail.example" not in str(caught.value)
     return str(caught.value)
@@ -103,7 +109,9 @@ def test_readers_see_the_old_rows_until_the_commit_and_keep_their_rights(warehou
         earlier.set_session("repeatable read")
         (cursor := earlier.cursor()).execute("select 1")
         with holding(warehouse):
-            write = pool.submit(written, warehouse, "select generate_series(2, 3) as id, '' as email")
+            write = pool.submit(
+                publish_and_read, warehouse, "select generate_series(2, 3) as id, '' as email"
+            )
             waiting(warehouse)
             assert reader.rows("t") == OLD
         write.result()
@@ -117,7 +125,9 @@ def test_two_writers_take_turns(warehouse, names):
     schema = warehouse.schema + names[0]
     with ThreadPoolExecutor() as pool:
         with holding(warehouse):
-            writes = [pool.submit(written, warehouse, WAITS, name=(schema, each)) for each in names[1:]]
+            writes = [
+                pool.submit(publish_and_read, warehouse, WAITS, name=(schema, each)) for each in names[1:]
+            ]
             waiting(warehouse, 2)
         assert [each.result().contents[""].rows for each in writes] == [1, 1]
     assert warehouse.run(f"select id from {schema}.{names[1]}") == [(2,)]
@@ -138,16 +148,18 @@ def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
     asset = comity.Asset("own/t", table=warehouse.table("t"))
 
     def write_and_read(number):
-        with step(node, outputs=[asset]) as block:
+        with open_step(node, outputs=[asset]) as block:
             block.write("own/t", comity.Query(f"select {number} as id, '' as email"))
         read(number)
 
     def read(number):
-        with step(node, inputs=[asset], outputs=[comity.Asset("own/u", table=warehouse.table("u"))]) as block:
+        with open_step(
+            node, inputs=[asset], outputs=[comity.Asset("own/u", table=warehouse.table("u"))]
+        ) as block:
             assert block.read("own/t")["id"].tolist() == [number]
             block.write("own/u", comity.Query(NEW))
 
-    with running_clinic() as node:
+    with run_warehouse_clinic() as node:
         write_and_read(1)
         words = [sys.executable, "-c", STEP, node.home, CODE, address, f"{warehouse.schema}.t", WAITS]
         with holding(warehouse), subprocess.Popen(words) as process:
@@ -165,19 +177,19 @@ def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
 def test_a_missing_right_is_named_before_the_work(warehouse, address):
     warehouse.run("create role {s}; grant usage on schema {s} to {s}; grant select, insert on {s}.t to {s}")
     writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
-    assert refusal(writer, NEW).endswith("needs DELETE on the table.")
-    assert "needs CREATE on the schema" in refusal(writer, NEW, name="new")
-    assert "needs CREATE on the database" in refusal(writer, NEW, name=("elsewhere", "new"))
+    assert capture_publish_refusal(writer, NEW).endswith("needs DELETE on the table.")
+    assert "needs CREATE on the schema" in capture_publish_refusal(writer, NEW, name="new")
+    assert "needs CREATE on the database" in capture_publish_refusal(writer, NEW, name=("elsewhere", "new"))
     warehouse.run("grant delete on {s}.t to {s}", "revoke temporary on database postgres from public")
     try:
-        assert "needs TEMPORARY on the database" in refusal(writer, NEW)
+        assert "needs TEMPORARY on the database" in capture_publish_refusal(writer, NEW)
     finally:
         warehouse.run("grant temporary on database postgres to public")
     reader = with_settings(warehouse, address, "-c default_transaction_read_only=on")
-    assert "a read-write session" in refusal(reader, NEW)
+    assert "a read-write session" in capture_publish_refusal(reader, NEW)
     warehouse.run("create table {s}.closed as table {s}.t")
     assert "permission denied for table closed" in failure(writer, "select * from {s}.closed")
-    written(writer, NEW, pseudonyms("email"))
+    publish_and_read(writer, NEW, build_pseudonym_permit("email"))
     assert warehouse.rows("t")[0][1].startswith("p_")
 
 
@@ -204,15 +216,15 @@ def test_rows_that_go_straight_into_their_table_are_computed_read_only(warehouse
         "create function {s}.statement() returns text stable language plpgsql as 'begin return current_query(); end'",
     )
     with pytest.raises(EngineFailedError, match="cannot execute DELETE"):
-        written(warehouse, "select {s}.f(id) as id, email from {s}.t")
-    written(warehouse, "select id, {s}.statement() as email from {s}.t")
+        publish_and_read(warehouse, "select {s}.f(id) as id, email from {s}.t")
+    publish_and_read(warehouse, "select id, {s}.statement() as email from {s}.t")
     ((number, statement),) = warehouse.rows("t")
     assert (number, "temporary" in statement, warehouse.rows("other")) == (1, False, [(7,)])
 
 
 def test_a_volatile_function_reads_the_old_rows(warehouse):
     warehouse.run("create function {s}.f() returns text language sql as 'select max(email) from {s}.t'")
-    written(warehouse, "select 1 as id, {s}.f() as email")
+    publish_and_read(warehouse, "select 1 as id, {s}.f() as email")
     assert warehouse.rows("t") == OLD
 
 
@@ -221,7 +233,7 @@ def test_a_table_may_point_at_another_table(warehouse):
         "create table {s}.ids (id int primary key); insert into {s}.ids values (1), (2)",
         "alter table {s}.t add foreign key (id) references {s}.ids",
     )
-    assert written(warehouse, NEW).contents[""].rows == 1
+    assert publish_and_read(warehouse, NEW).contents[""].rows == 1
 
 
 def test_the_server_counts_the_statements_too(warehouse, address):
@@ -243,23 +255,23 @@ def test_a_table_whose_rows_reach_further_is_refused(warehouse):
     ):
         table = f"{{s}}.t{number}"
         warehouse.run(f"create table {table} (id int primary key, email text)", change.replace("{t}", table))
-        assert message in refusal(warehouse, NEW, name=f"t{number}")
-    assert "at most 63 bytes" in refusal(warehouse, NEW, name="ä" * 32)
+        assert message in capture_publish_refusal(warehouse, NEW, name=f"t{number}")
+    assert "at most 63 bytes" in capture_publish_refusal(warehouse, NEW, name="ä" * 32)
     warehouse.run(
         "create table {s}.parts (id int generated always as identity, email text) partition by list (id)",
         "create table {s}.part partition of {s}.parts default",
     )
-    written(warehouse, NEW, name="parts")
+    publish_and_read(warehouse, NEW, name="parts")
     assert warehouse.rows("part") == [(2, "bo@mail.example")]
     warehouse.run("create trigger noting after delete on {s}.part for each row execute function {s}.f()")
-    assert "the trigger noting" in refusal(warehouse, NEW, name="parts")
+    assert "the trigger noting" in capture_publish_refusal(warehouse, NEW, name="parts")
     warehouse.run(
         "drop trigger noting on {s}.part",
         "create trigger inherited after insert on {s}.parts for each row execute function {s}.f()",
         # PostgreSQL 12 to 14 mark it so.
         "update pg_trigger set tgisinternal = true where tgrelid = '{s}.part'::regclass",
     )
-    assert "the trigger inherited" in refusal(warehouse, NEW, name="part")
+    assert "the trigger inherited" in capture_publish_refusal(warehouse, NEW, name="part")
 
 
 def test_no_value_is_rounded_or_cut(warehouse):
@@ -269,7 +281,7 @@ def test_no_value_is_rounded_or_cut(warehouse):
         "create type {s}.ward as enum ('A')",
         "create table {s}.strict (id int, email {s}.needed)",
     )
-    assert "NOT NULL" in refusal(warehouse, NEW, only("id"), name="strict")
+    assert "NOT NULL" in capture_publish_refusal(warehouse, NEW, build_column_permit("id"), name="strict")
     for number, (kind, fits, changes) in enumerate(
         [
             ("numeric(10, 2)", "1.5", "1.005"),
@@ -284,8 +296,8 @@ def test_no_value_is_rounded_or_cut(warehouse):
         ]
     ):
         warehouse.run(f"create table {{s}}.t{number} (x {kind})")
-        written(warehouse, f"select {fits} as x", name=f"t{number}")
-        assert refusal(warehouse, f"select {changes} as x", name=f"t{number}").startswith(
+        publish_and_read(warehouse, f"select {fits} as x", name=f"t{number}")
+        assert capture_publish_refusal(warehouse, f"select {changes} as x", name=f"t{number}").startswith(
             "columns_changed"
         ), kind
 
@@ -301,11 +313,15 @@ def test_the_digest_does_not_depend_on_the_session(warehouse, address):
         " -c intervalstyle=iso_8601 -c client_encoding=latin1"
     )
     sessions = warehouse, with_settings(warehouse, address, options)
-    assert len({written(each, sql, name="u").contents[""].digest for each in sessions}) == 1
+    assert len({publish_and_read(each, sql, name="u").contents[""].digest for each in sessions}) == 1
 
 
 def test_the_log_of_the_server_has_no_key(warehouse, address):
-    written(with_settings(warehouse, address, "-c log_statement=all"), "table {s}.t", pseudonyms("email"))
+    publish_and_read(
+        with_settings(warehouse, address, "-c log_statement=all"),
+        "table {s}.t",
+        build_pseudonym_permit("email"),
+    )
     log = Path(warehouse.run("show data_directory")[0][0]).with_name("log").read_text(errors="replace")
     forms = [bytes(each ^ pad for each in KEY) for pad in (0, 0x36, 0x5C)]
     assert "from stdin" in log
@@ -340,15 +356,17 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
         connection.autocommit = autocommit
         borrowed, before = replace(warehouse, connection=connection), state()
         with pytest.raises(EngineFailedError, match="22012"):
-            written(borrowed, "select 1 / (id - 1) as id, email from {s}.t", pseudonyms("email"))
-        written(borrowed, NEW, pseudonyms("email"))
+            publish_and_read(
+                borrowed, "select 1 / (id - 1) as id, email from {s}.t", build_pseudonym_permit("email")
+            )
+        publish_and_read(borrowed, NEW, build_pseudonym_permit("email"))
         assert not connection.info.transaction_status
         assert state() == before
         assert warehouse.rows("t")[0][1].startswith("p_")
         if not autocommit:
             connection.cursor().execute(f"delete from {warehouse.schema}.t")
             with pytest.raises(EngineFailedError, match="uncommitted changes"):
-                written(borrowed, NEW)
+                publish_and_read(borrowed, NEW)
             assert len(warehouse.rows("t")) == 1
 
 
@@ -359,7 +377,7 @@ def test_sqlalchemy_lends_its_connections(warehouse, address, driver):
     )
     with engine.connect() as connection:
         for number, given in enumerate([engine, connection, engine.begin]):
-            written(replace(warehouse, connection=given), f"select {number} as id, '5%' as email")
+            publish_and_read(replace(warehouse, connection=given), f"select {number} as id, '5%' as email")
             assert connection.scalar(sqlalchemy.text(f"select id from {warehouse.schema}.t")) == number
     assert engine.pool.checkedout() == 0
     engine.dispose()
@@ -373,7 +391,9 @@ def test_a_server_that_only_speaks_the_protocol_is_another_engine(warehouse, add
         info = SimpleNamespace(server_version=version, parameter_status=said.get)
 
     with closing(Other(address)) as connection:
-        assert name in refusal(replace(warehouse, connection=connection), NEW, only("id"))
+        assert name in capture_publish_refusal(
+            replace(warehouse, connection=connection), NEW, build_column_permit("id")
+        )
 
 
 def test_fields_count_inside_of_arrays_and_domains(warehouse):
@@ -382,18 +402,20 @@ def test_fields_count_inside_of_arrays_and_domains(warehouse):
         "create domain {s}.note as jsonb; create domain {s}.notes as {s}.note[]; create domain {s}.person as {s}.t",
     )
     for kind in ("hstore", "hstore[]", "record", "{s}.t", "{s}.note", "{s}.notes[]", "{s}.person[]"):
-        assert "'id' contains nested fields" in refusal(
-            warehouse, f"select null::{kind} as id", only("id"), name="u"
+        assert "'id' contains nested fields" in capture_publish_refusal(
+            warehouse, f"select null::{kind} as id", build_column_permit("id"), name="u"
         )
-    written(warehouse, "select array['a'] as id, '{}'::json as withheld", only("id"), name="u")
-    written(warehouse, "select '{}'::json as id", name="whole")
+    publish_and_read(
+        warehouse, "select array['a'] as id, '{}'::json as withheld", build_column_permit("id"), name="u"
+    )
+    publish_and_read(warehouse, "select '{}'::json as id", name="whole")
 
 
 def test_a_lock_and_a_server_that_is_down_ask_for_a_retry(warehouse, address, tmp_path):
     with holding(warehouse, "lock table {s}.t"), pytest.raises(EngineUnavailableError, match="55P03"):
-        written(with_settings(warehouse, address, "-c lock_timeout=10"), NEW)
+        publish_and_read(with_settings(warehouse, address, "-c lock_timeout=10"), NEW)
     with pytest.raises(EngineUnavailableError):
-        written(replace(warehouse, connection=lambda: psycopg2.connect(host=str(tmp_path))), NEW)
+        publish_and_read(replace(warehouse, connection=lambda: psycopg2.connect(host=str(tmp_path))), NEW)
 
 
 SAMPLED = (
@@ -415,11 +437,11 @@ def has_samples(warehouse):
     )
 
 
-@pytest.mark.parametrize("permit", [only("id"), pseudonyms("email")])
+@pytest.mark.parametrize("permit", [build_column_permit("id"), build_pseudonym_permit("email")])
 def test_the_owner_takes_withheld_values_out_of_the_statistics(warehouse, address, permit, caplog):
     warehouse.run(*SAMPLED)
     assert has_samples(warehouse)
-    written(with_settings(warehouse, address, f"-c role={warehouse.schema}"), BOTH, permit, name="p")
+    publish_and_read(with_settings(warehouse, address, f"-c role={warehouse.schema}"), BOTH, permit, name="p")
     assert (has_samples(warehouse), caplog.text) == (False, "")
 
 
@@ -435,10 +457,15 @@ def test_the_owner_takes_withheld_values_out_of_the_statistics(warehouse, addres
 )
 def test_samples_that_analyze_leaves_need_a_superuser(warehouse, address, change, sql, caplog):
     warehouse.run(*SAMPLED, change)
-    written(with_settings(warehouse, address, f"-c role={warehouse.schema}"), sql, only("id"), name="p")
+    publish_and_read(
+        with_settings(warehouse, address, f"-c role={warehouse.schema}"),
+        sql,
+        build_column_permit("id"),
+        name="p",
+    )
     assert has_samples(warehouse)
     assert "Ask a superuser to run" in caplog.text
-    written(warehouse, sql, only("id"), name="p")
+    publish_and_read(warehouse, sql, build_column_permit("id"), name="p")
     assert (has_samples(warehouse), len(caplog.records)) == (False, 1)
 
 
@@ -447,7 +474,7 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
         with open_table(role.table("p1"), "out") as target:
-            inspect_table_after_step(target, only("id"), {"": {}}, "", TableStateBeforeStep())
+            inspect_table_after_step(target, build_column_permit("id"), {"": {}}, "", TableStateBeforeStep())
         assert (has_samples(warehouse), caplog.text.count("Ask the table's owner to run: ANALYZE")) == (
             stays,
             1,
@@ -456,7 +483,7 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
 
 def test_hidden_rows_pass_no_threshold(warehouse, address):
     warehouse.run("alter table {s}.t enable row level security")
-    permit = permit_of("out", [], [CodedReason("min_group_rows", {"column": "id", "rows": 2})])
+    permit = build_permitted_output("out", [], [CodedReason("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     with (
         open_table(reader.table("t"), "out") as target,
@@ -475,10 +502,10 @@ def test_a_published_table_is_written_again(warehouse, address, via_root):
     writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
     try:
         for name in ("new", "new", "p"):
-            written(writer, NEW, name=name)
-        assert refusal(writer, NEW).endswith(".t REPLICA IDENTITY FULL")
+            publish_and_read(writer, NEW, name=name)
+        assert capture_publish_refusal(writer, NEW).endswith(".t REPLICA IDENTITY FULL")
         warehouse.run("alter table {s}.t add primary key (id)")
-        written(writer, NEW)
+        publish_and_read(writer, NEW)
     finally:
         warehouse.run("drop publication {s}")
 
@@ -489,15 +516,16 @@ def test_groups_of_texts_need_no_md5(warehouse, address):
     )
     in_fips_mode = with_settings(warehouse, address, f"-c search_path={warehouse.schema},pg_catalog")
     groups = replace(
-        only("id", "email"), obligations=[CodedReason("min_group_rows", {"column": "email", "rows": 2})]
+        build_column_permit("id", "email"),
+        obligations=[CodedReason("min_group_rows", {"column": "email", "rows": 2})],
     )
-    written(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
+    publish_and_read(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
     assert warehouse.rows("t") == [(1, "a")] * 2
 
 
 def coarser(column, **how):
     terms = [CodedReason("coarser", {"column": column, **how})]
-    return replace(pseudonyms(column), obligations=terms)
+    return replace(build_pseudonym_permit(column), obligations=terms)
 
 
 @pytest.mark.parametrize("driver", [psycopg2, psycopg], ids=["psycopg2", "psycopg"])
@@ -509,24 +537,28 @@ def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, dr
 
     for kind in ("date", "timestamp", "timestamptz"):
         times = query(kind, "-infinity", "2024-03-01 12:00", "9999-12-31 23:59:59+00", "infinity")
-        written(warehouse, times, coarser("v", to="year"), name=f"years_{kind}")
+        publish_and_read(warehouse, times, coarser("v", to="year"), name=f"years_{kind}")
         assert set(warehouse.rows(f"years_{kind}")) == {(1,), (2024,), (9999,), (None,)}
-        written(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
+        publish_and_read(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
         with open_table(warehouse.table(f"whole_{kind}"), "out") as target:
             assert load_comparison_sample(target)["v"][0].year == 9999
         for far in ("10000-01-05", "0044-03-15 BC"):
-            assert "years 1 to 9999" in refusal(
+            assert "years 1 to 9999" in capture_publish_refusal(
                 warehouse, query(kind, far), coarser("v", to="year"), name="far"
             )
     for name, more in (("mixed", ["17.5"]), ("only", [])):
-        written(warehouse, query("numeric", "-infinity", "infinity", *more), coarser("v", step=10), name=name)
+        publish_and_read(
+            warehouse, query("numeric", "-infinity", "infinity", *more), coarser("v", step=10), name=name
+        )
         assert {v and float(v) for (v,) in warehouse.rows(name)} >= {
             -math.inf,
             math.inf,
             None,
             *[10] * len(more),
         }
-    assert "obligation_column_invalid" in refusal(
-        warehouse, query("numeric", "infinity"), pseudonyms("v"), name="far"
+    assert "obligation_column_invalid" in capture_publish_refusal(
+        warehouse, query("numeric", "infinity"), build_pseudonym_permit("v"), name="far"
     )
-    assert "76 digits" in refusal(warehouse, query("numeric", "1e90"), coarser("v", step=10), name="far")
+    assert "76 digits" in capture_publish_refusal(
+        warehouse, query("numeric", "1e90"), coarser("v", step=10), name="far"
+    )

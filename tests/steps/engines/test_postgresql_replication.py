@@ -8,9 +8,9 @@ import psycopg2
 import pytest
 
 from comity.steps.engines.engine_base import EngineFailedError
-from postgresql import postgresql
-from publishing import refusal, written
-from studies import eventually
+from postgresql_server import run_postgresql
+from query_publishing import capture_publish_refusal, publish_and_read
+from study_coalitions import wait_until_truthy
 from warehouses import Warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("replication")]
@@ -34,7 +34,7 @@ def run(address, statement):
 @pytest.fixture(scope="module")
 def servers():
     settings = "-c wal_level=logical -c wal_retrieve_retry_interval=50ms -c wal_writer_delay=10ms"
-    with postgresql("UTC", settings) as publisher, postgresql("UTC", settings) as subscriber:
+    with run_postgresql("UTC", settings) as publisher, run_postgresql("UTC", settings) as subscriber:
         yield [url.replace("+psycopg2", "") for url in (publisher, subscriber)]
 
 
@@ -45,7 +45,9 @@ def replicated(servers):
     warehouse = Warehouse("postgresql", lambda: closing(psycopg2.connect(publisher)), name)
 
     def follows(*ids):
-        eventually(lambda: run(subscriber, f"select id from {name}.t order by 1") == [(n,) for n in ids])
+        wait_until_truthy(
+            lambda: run(subscriber, f"select id from {name}.t order by 1") == [(n,) for n in ids]
+        )
 
     def subscribe(definition, publication=""):
         if int(run(publisher, "show server_version_num")[0][0]) < 150_000 and publication.startswith("("):
@@ -75,7 +77,7 @@ def replicated(servers):
 def test_a_subscriber_follows_each_write(replicated, definition, publication, more):
     pair = replicated(definition, publication)
     for number in (2, 3):
-        written(pair.warehouse, f"select {number} as id, {more} as more")
+        publish_and_read(pair.warehouse, f"select {number} as id, {more} as more")
         pair.is_later_than(number)
 
 
@@ -103,7 +105,7 @@ def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
 ):
     pair = replicated(definition, publication)
     query, schema = "select 2 as id, more from {s}.t", pair.warehouse.schema
-    answer = refusal(pair.warehouse, query)
+    answer = capture_publish_refusal(pair.warehouse, query)
     assert (why in answer, "primary key" in answer) == (True, True), answer
     assert not run(
         servers[0],
@@ -111,13 +113,13 @@ def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
     )
     for address in servers:
         run(address, f"alter table {schema}.t add primary key (id)")
-    written(pair.warehouse, query)
+    publish_and_read(pair.warehouse, query)
     pair.is_later_than(2)
 
 
 def test_a_new_table_is_refused_too_and_a_filter_beside_the_key_is_explained(replicated, servers):
     pair = replicated("create table {s}.t (id int primary key, more text)", "(id, more) where (more is null)")
     with pytest.raises(EngineFailedError, match="not part of the replica identity"):
-        written(pair.warehouse, "select 2 as id, 'a'::text as more")
+        publish_and_read(pair.warehouse, "select 2 as id, 'a'::text as more")
     run(servers[0], f"create publication whole for tables in schema {pair.warehouse.schema}")
-    assert "primary key" in refusal(pair.warehouse, "select point(1, 2) as place", name="new")
+    assert "primary key" in capture_publish_refusal(pair.warehouse, "select point(1, 2) as place", name="new")

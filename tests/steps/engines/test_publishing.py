@@ -10,9 +10,14 @@ from comity.steps.engines.connections import open_table
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.step_written_tables import inspect_table_after_step, inspect_table_before_step
 from comity.steps.tables.formats import UnwritableError
-from permits import permit_of
-from publishing import only, pseudonyms, refusal, written
-from warehouses import in_engines, warehouse_of
+from permits import build_permitted_output
+from query_publishing import (
+    build_column_permit,
+    build_pseudonym_permit,
+    capture_publish_refusal,
+    publish_and_read,
+)
+from warehouses import create_warehouse, parametrize_engines
 
 pytestmark = pytest.mark.slow_file
 
@@ -20,9 +25,9 @@ OLD = [(1, "ada@mail.example")]
 NEW = "select 2 as id, 'bo@mail.example' as email"
 
 
-@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+@pytest.fixture(params=parametrize_engines("duckdb", "postgresql"))
 def warehouse(request):
-    made = warehouse_of(request.param)
+    made = create_warehouse(request.param)
     made.run(
         "create table {s}.t (id integer primary key, email text)",
         "insert into {s}.t values (1, 'ada@mail.example')",
@@ -33,16 +38,22 @@ def warehouse(request):
 
 def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
-    written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
+    publish_and_read(
+        warehouse,
+        "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t",
+        build_column_permit("id"),
+    )
     assert warehouse.rows("seen") == [(1, None), (2, None)]
     with pytest.raises(EngineFailedError, match="is unchanged"):
-        written(warehouse, f"{NEW} union all {NEW}")
+        publish_and_read(warehouse, f"{NEW} union all {NEW}")
     assert warehouse.rows("seen") == [(1, None), (2, None)]
 
 
 def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
     with pytest.raises(EngineFailedError) as caught:
-        written(warehouse, "select cast(email as integer) as id, email from {s}.t", only("id"))
+        publish_and_read(
+            warehouse, "select cast(email as integer) as id, email from {s}.t", build_column_permit("id")
+        )
     assert "ada" not in str(caught.value)
     assert caught.value.__context__ is None
     assert warehouse.rows("t") == OLD
@@ -65,7 +76,7 @@ def test_a_statement_that_writes_does_not_run(warehouse):
         f"{NEW} /* open",
         "drop table {s}.other",
     ):
-        assert refusal(warehouse, sql).startswith("query_invalid"), sql
+        assert capture_publish_refusal(warehouse, sql).startswith("query_invalid"), sql
     # sqlglot takes the comment for closed, and the rest for a string.
     hidden = [
         f"select 1 /*/* */ ' */){name}; {delete}; commit; select * from (select 1 --'" for name in ("", " a")
@@ -74,17 +85,17 @@ def test_a_statement_that_writes_does_not_run(warehouse):
         with pytest.raises(
             (UnwritableError, EngineFailedError), match=r"single read-only SELECT|rejected the query"
         ):
-            written(warehouse, sql)
+            publish_and_read(warehouse, sql)
     assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
 
 
 def test_a_query_may_have_comments_and_signs_of_parameters(warehouse):
     text = "100% %s %(a)s :x ? $1 ; delete ) \\ --"
-    written(
+    publish_and_read(
         warehouse, f"/* ; ) */ with a as (select 5 % 3 as id) select id, '{text}' as email from a; -- drop"
     )
     assert warehouse.rows("t") == [(2, text)]
-    written(warehouse, f"({NEW}) -- the end")
+    publish_and_read(warehouse, f"({NEW}) -- the end")
     assert warehouse.rows("t") == [(2, "bo@mail.example")]
 
 
@@ -93,7 +104,9 @@ def test_names_stay_names(warehouse):
     odd = "A.b \"c\" 'd' \\ %s :x; --"
     quoted, name = '"' + odd.replace('"', '""') + '"', (warehouse.schema + odd, odd)
     for number in (1, 2):
-        written(warehouse, f"select {number} as id, 'ada' as {quoted}", pseudonyms(odd), name=name)
+        publish_and_read(
+            warehouse, f"select {number} as id, 'ada' as {quoted}", build_pseudonym_permit(odd), name=name
+        )
     ((number, hidden),) = warehouse.run(f'select id, {quoted} from "{{s}}{quoted[1:]}.{quoted}')
     assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
 
@@ -106,24 +119,26 @@ def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
         "email as id, email": "'id' has type",
         "id * 1.5 as id, email": "'id' has type",
     }.items():
-        assert message in refusal(warehouse, f"select {columns} {fails}")
-    assert "'id' has type" in refusal(warehouse, NEW, pseudonyms("id"))
-    assert "DROP NOT NULL" in refusal(warehouse, NEW, only("email"))
+        assert message in capture_publish_refusal(warehouse, f"select {columns} {fails}")
+    assert "'id' has type" in capture_publish_refusal(warehouse, NEW, build_pseudonym_permit("id"))
+    assert "DROP NOT NULL" in capture_publish_refusal(warehouse, NEW, build_column_permit("email"))
     assert warehouse.rows("t") == OLD
 
 
 @pytest.mark.quick
 def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
-    assert "it is a view" in refusal(warehouse, NEW, name="seen")
+    assert "it is a view" in capture_publish_refusal(warehouse, NEW, name="seen")
     warehouse.run("create table {s}.child (id integer references {s}.t (id))")
-    assert "child references it" in refusal(warehouse, NEW)
+    assert "child references it" in capture_publish_refusal(warehouse, NEW)
 
 
 def test_partitions_replace_their_own_rows(warehouse):
     def write(number, keys, rows):
         given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
-        return written(warehouse, given, name="wards", parts={each: {"ward": each} for each in keys}).contents
+        return publish_and_read(
+            warehouse, given, name="wards", parts={each: {"ward": each} for each in keys}
+        ).contents
 
     first = write(1, "abc", "aabc")
     assert [each.rows for each in first.values()] == [2, 1, 1]
@@ -132,13 +147,17 @@ def test_partitions_replace_their_own_rows(warehouse):
         write(3, "a", "ab")
     assert warehouse.rows("wards") == [(1, "a"), (1, "a"), (2, "b")]
     assert write(1, "a", "aa")["a"] == first["a"]
-    assert "partition column" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
+    assert "partition column" in capture_publish_refusal(
+        warehouse, NEW, build_column_permit("id"), parts={"x": {"email": "x"}}
+    )
 
 
 def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
     for number, ward in enumerate("aba"):
         sql = f"select {number} as n, '{ward}' as ward, 'ada' as email"
-        written(warehouse, sql, pseudonyms("email"), name="wards", parts={ward: {"ward": ward}})
+        publish_and_read(
+            warehouse, sql, build_pseudonym_permit("email"), name="wards", parts={ward: {"ward": ward}}
+        )
     assert [row[:2] for row in warehouse.rows("wards")] == [(1, "b"), (2, "a")]
 
 
@@ -147,7 +166,9 @@ def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zo
     def write(day, *times):
         start = datetime(2026, 3, day, tzinfo=ZoneInfo("America/New_York"))
         given = " union all ".join(f"select cast('2026-03-{each}{zone}' as {kind}) as seen" for each in times)
-        written(warehouse, given, name="days", parts={"day": {"seen": (start, start + timedelta(days=1))}})
+        publish_and_read(
+            warehouse, given, name="days", parts={"day": {"seen": (start, start + timedelta(days=1))}}
+        )
         return warehouse.run("select count(*) from {s}.days")[0][0]
 
     # The clocks change on the 8th.
@@ -164,13 +185,13 @@ def test_a_broken_constraint_is_named_without_its_values(warehouse):
     for number, constraint in enumerate(("unique", "check (length(email) < 3)", "not null")):
         warehouse.run(f"create table {{s}}.t{number} (id int, email text {constraint})")
         with pytest.raises(EngineFailedError, match="email") as caught:
-            written(warehouse, sql, only("id", "email"), name=f"t{number}")
+            publish_and_read(warehouse, sql, build_column_permit("id", "email"), name=f"t{number}")
         assert not isinstance(caught.value, EngineUnavailableError)
         assert "mail.example" not in str(caught.value)
 
 
 def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
-    permit = permit_of("out", [], [CodedReason("min_group_rows", {"column": "ward", "rows": 2})])
+    permit = build_permitted_output("out", [], [CodedReason("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")
 
     def look(key, *rows):

@@ -4,8 +4,8 @@ import pytest
 
 import comity
 from comity.steps.lifecycle.errors import WriteRefused
-from warehouse_clinic import PATIENTS, running_clinic, step
-from warehouses import in_engines, warehouse_of
+from warehouse_clinic import PATIENTS, open_step, run_warehouse_clinic
+from warehouses import create_warehouse, parametrize_engines
 
 pytestmark = pytest.mark.slow
 
@@ -14,27 +14,27 @@ RENAMES = "with p as (select id, upper(email) as contact from {s}.patients) sele
 
 @pytest.fixture(scope="module")
 def node():
-    with running_clinic() as member:
+    with run_warehouse_clinic() as member:
         yield member
 
 
 def clinic_in(node, dialect):
-    warehouse = warehouse_of(dialect)
+    warehouse = create_warehouse(dialect)
     patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
-    with step(node, outputs=[patients]):
+    with open_step(node, outputs=[patients]):
         warehouse.run(PATIENTS)
 
     def write(name, sql, *, reads=patients, **declared):
         table = name.rpartition("/")[2]
         asset = comity.Asset(name, table=warehouse.table(table), **declared)
-        with step(node, inputs=[reads], outputs=[asset]) as block:
+        with open_step(node, inputs=[reads], outputs=[asset]) as block:
             block.write(name, warehouse.query(sql))
         return warehouse.columns(table), block.versions[0].columns_withheld
 
     return warehouse, write
 
 
-@pytest.mark.parametrize("dialect", in_engines("duckdb", "postgresql"))
+@pytest.mark.parametrize("dialect", parametrize_engines("duckdb", "postgresql"))
 def test_a_column_that_is_made_from_a_withheld_class_is_withheld(node, dialect):
     _, write = clinic_in(node, dialect)
     assert write("out/renamed", RENAMES) == (["id"], ("contact",))

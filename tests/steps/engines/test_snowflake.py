@@ -11,10 +11,10 @@ from comity.steps.engines.connections import connect_engine, open_table
 from comity.steps.engines.contents import measure_for_verification, measure_rows
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
-from engine_contract import published
-from publishing import WHOLE, only
-from warehouse_clinic import PATIENTS, materialize, running_clinic
-from warehouses import FAKESNOW_WARNS, Warehouse, warehouse_of
+from engine_contract import publish_test_query
+from query_publishing import UNRESTRICTED_PERMIT, build_column_permit
+from warehouse_clinic import PATIENTS, materialize_governed, run_warehouse_clinic
+from warehouses import FAKESNOW_WARNS, Warehouse, create_warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("snowflake"), FAKESNOW_WARNS]
 
@@ -43,18 +43,18 @@ def test_a_resource_of_dagster_and_a_policy_in_lower_case(monkeypatch):
         asset("patients", PATIENTS.partition(" as ")[2]),
         *(asset(key, "select * from study.patients", "patients") for key in made),
     ]
-    with running_clinic() as node, account.duck_conn:
+    with run_warehouse_clinic() as node, account.duck_conn:
         for _ in range(2):
-            assert materialize(node, assets, resources={"snowflake": resource}).success
-        assert node.version("out/export")["columns"] == ["ID", "WARD", "DAYS"]
-        assert node.version("patients")["columns"] == ["id", "email", "ward", "days"]
+            assert materialize_governed(node, assets, resources={"snowflake": resource}).success
+        assert node.get_latest_version("out/export")["columns"] == ["ID", "WARD", "DAYS"]
+        assert node.get_latest_version("patients")["columns"] == ["id", "email", "ward", "days"]
         assert warehouse.columns("export") == ["ID", "WARD", "DAYS"]
         assert {cell[:2] for row in warehouse.rows("pseudonyms") for cell in row[:2]} == {"p_"}
         assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
 
 
 def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
-    warehouse, sent = warehouse_of("snowflake"), []
+    warehouse, sent = create_warehouse("snowflake"), []
     warehouse.run(PATIENTS)
     with warehouse.connection() as connection:
         cursor = type(connection.cursor())
@@ -62,7 +62,7 @@ def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
         monkeypatch.setattr(
             cursor, "execute", lambda self, sql: sent.append(sql.split()[0].lower()) or execute(self, sql)
         )
-    published(warehouse, "patients", "select * from {s}.patients", only("id"))
+    publish_test_query(warehouse, "patients", "select * from {s}.patients", build_column_permit("id"))
     within = sent[sent.index("begin") + 1 :]
     within = [each for each in within[: within.index("commit")] if each not in ("select", "describe")]
     assert within == ["delete", "insert"]
@@ -78,20 +78,20 @@ def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
     ],
 )
 def test_the_digest_covers_each_type(kind, one, other):
-    with connect_engine(warehouse_of("snowflake").connection, "the test") as engine:
+    with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:
         queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
         assert len({measure_rows(engine, each, is_applied=True).digest for each in queries}) == 3
 
 
 def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
-    warehouse, create = warehouse_of("snowflake"), GenericDbApiEngine.create_table
+    warehouse, create = create_warehouse("snowflake"), GenericDbApiEngine.create_table
 
     def overtaken(*arguments):
         create(*arguments)
         warehouse.run("update {s}.export set id = 2")
 
     monkeypatch.setattr(GenericDbApiEngine, "create_table", overtaken)
-    content = published(warehouse, "export", "select 1 as id", WHOLE).contents[""]
+    content = publish_test_query(warehouse, "export", "select 1 as id", UNRESTRICTED_PERMIT).contents[""]
     with open_table(warehouse.table("export"), "asset") as target:
         assert measure_for_verification(target, {}, content.media_type).digest != content.digest
         warehouse.run("update {s}.export set id = 1")
@@ -99,18 +99,20 @@ def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
 
 
 def test_withheld_columns_keep_their_types():
-    warehouse = warehouse_of("snowflake")
+    warehouse = create_warehouse("snowflake")
     kinds = ("timestamp_tz", "timestamp_ntz", "time", "number(9, 2)", "double", "binary", "variant")
     warehouse.run(
         f"create table {{s}}.t (id int, {', '.join(f'c{n} {kind}' for n, kind in enumerate(kinds))})"
     )
-    content = published(warehouse, "t", "select * from {s}.t", only("id")).contents[""]
+    content = publish_test_query(warehouse, "t", "select * from {s}.t", build_column_permit("id")).contents[
+        ""
+    ]
     with open_table(warehouse.table("t"), "asset") as target:
         assert measure_for_verification(target, {}, content.media_type).digest == content.digest
 
 
 def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
-    warehouse = warehouse_of("snowflake")
+    warehouse = create_warehouse("snowflake")
     warehouse.run(PATIENTS)
     with open_table(warehouse.table("patients"), "patients") as target:
         numbers = target.engine.compute_aggregates
@@ -121,7 +123,9 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 
         monkeypatch.setattr(target.engine, "compute_aggregates", after_another_writer)
         with pytest.raises(UnwritableError, match=r"detected a change to .* while checking it"):
-            inspect_table_after_step(target, only("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep())
+            inspect_table_after_step(
+                target, build_column_permit("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep()
+            )
 
 
 @pytest.mark.parametrize(
@@ -130,7 +134,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 def test_types_without_a_text_are_hashed_in_another_form(kind, way, monkeypatch):
     """The simulator lacks these types, so this only reads the statement."""
     sent = []
-    with connect_engine(warehouse_of("snowflake").connection, "the test") as engine:
+    with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:
         monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [])
         engine.compute_group_hashes("places", {"c": kind})
     assert way in sent[0]

@@ -14,7 +14,7 @@ from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, is_changed_since
 from comity.steps.evidence.sources import build_sources_spec
 from comity.steps.evidence.sources_for_review import find_asset_sources
-from waiting import Wait
+from waiting import PollTimer
 
 FILES = {
     "dbt_project.yml": "name: study\nmodels: {study: {inner: {+materialized: ephemeral}, marts: {+schema: marts}}}",
@@ -137,7 +137,7 @@ def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
     plan, wait = (
         DbtPlan({}, [], str(tmp_path / "results"), sources=build_sources_spec({"a": lists["stays"]})),
-        Wait(20.0),
+        PollTimer(20.0),
     )
     while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - FILE_CLOCK_LAG_NS):
         wait.pause()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import made_evidence
+import synthetic_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import HARDWARE_EVIDENCE_BYTES_MAX
@@ -108,7 +108,7 @@ def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
 def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
     def log_of(size):
         event = struct.pack("<IIIH48sI", 1, 4, 1, 0xC, bytes(48), size) + padding * size
-        return made_evidence.event_log(made_evidence.BOOT_EVENTS) + event
+        return synthetic_evidence.build_event_log(synthetic_evidence.BOOT_EVENTS) + event
 
     for written, read in (
         (log_of(4).ljust(262_144, padding), log_of(4)),

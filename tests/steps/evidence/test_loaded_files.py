@@ -18,14 +18,14 @@ import pandas as pd
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.dagster_bridge import govern
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import measurement
 from comity.steps.evidence.loaded_files import LoadedFileMonitor
 from comity.steps.evidence.measurement import CodeMeasurement, DistributionsMeasurement, measure_context
-from dagster_runs import failure
-from studies import eventually
+from dagster_runs import get_step_failure
+from study_coalitions import wait_until_truthy
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -40,7 +40,7 @@ def install(site: Path, name: str, text: str) -> Path:
 
 def wait_past(written_ns: int) -> None:
     """A file that was written a moment before the work counts as touched."""
-    eventually(lambda: time.time_ns() - written_ns > measurement.FILE_CLOCK_LAG_NS)
+    wait_until_truthy(lambda: time.time_ns() - written_ns > measurement.FILE_CLOCK_LAG_NS)
 
 
 @pytest.fixture
@@ -109,10 +109,10 @@ async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: 
         store = dg.FilesystemIOManager(base_dir=str(place / "tables"))
         return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
 
-    async with solo(place) as house:
+    async with run_solo_node(place) as house:
         changed = await trio.to_thread.run_sync(run, house.home.path, "a = 2\n")
         assert "a_package.py, which this process had loaded, was modified" in str(
-            failure(changed, "plain__table")
+            get_step_failure(changed, "plain__table")
         )
         assert not (place / "tables" / "plain" / "table").exists()
         assert (await trio.to_thread.run_sync(run, house.home.path, "a = 1\n")).success

@@ -17,8 +17,8 @@ from comity.node.client import SourceManifest
 from comity.node.client.problems import RequestRefusedError
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.sources_for_review import find_asset_sources
-from dagster_runs import failure
-from fake_node import FakeNode, execute, fake_home
+from dagster_runs import get_step_failure
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -121,8 +121,8 @@ def write(folder: Path, files: dict[str, str], newline: str = "\n") -> Path:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        running.governs("*/**")
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
+        running.set_governed_patterns("*/**")
         monkeypatch.setenv("COMITY_HOME", str(home))
         monkeypatch.chdir(tmp_path)
         yield running
@@ -245,7 +245,7 @@ def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
 def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
     node: FakeNode, load: Any, is_reviewed
 ) -> None:
-    node.otherwise = lambda form: replace(execute(form), holds_sources=is_reviewed)
+    node.otherwise = lambda form: replace(decide_execute(form), holds_sources=is_reviewed)
     path = "src/ward/assets/visits.py"
     result = run(
         load(
@@ -253,7 +253,7 @@ def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
         ).defs
     )
     assert result.success != is_reviewed
-    assert result.success or "ward/sql/visits.sql changed while" in str(failure(result, "visits"))
+    assert result.success or "ward/sql/visits.sql changed while" in str(get_step_failure(result, "visits"))
 
 
 @pytest.mark.parametrize(

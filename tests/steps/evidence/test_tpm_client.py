@@ -26,16 +26,16 @@ from comity.steps.evidence.tpm import (
     connect_to_tpm,
     encode_sized_buffer,
 )
-from made_evidence import pem
-from made_tpm import MadeTpm
-from software_tpm import EVICT_CONTROL, OWNER, PCR_EXTEND, software_tpm, store
+from fake_tpm import FakeTpm
+from software_tpm import EVICT_CONTROL, OWNER, PCR_EXTEND, run_software_tpm, write_nv_index
+from synthetic_evidence import encode_pem
 
 NONCE = bytes(range(32))
 
 
 @pytest.fixture(scope="module")
 def swtpm():
-    with software_tpm() as running:
+    with run_software_tpm() as running:
         yield running
 
 
@@ -59,11 +59,11 @@ def tier(quoted, nonce=NONCE):
     ],
 )
 def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
-    with software_tpm(elliptic=elliptic, persistent=persistent, high=high) as running:
+    with run_software_tpm(elliptic=elliptic, persistent=persistent, high=high) as running:
         device = parse_attester(running.attester)
         certificate, key = device.get_identity()
         assert certificate == running.certificate
-        other_certificate, other_key = MadeTpm().get_identity()
+        other_certificate, other_key = FakeTpm().get_identity()
         good = wrap_secret_for_tpm(certificate, key, b"a" * 32)
         bad = [
             wrap_secret_for_tpm(certificate, other_key, b"b"),
@@ -79,16 +79,18 @@ def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
 
 
 def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_path):
-    authorities = MadeTpm().root.certificate * 2
-    with software_tpm(elliptic=True) as running:
-        store(running.path, 0x1C00100, authorities[:300])
-        store(running.path, 0x1C00101, authorities[300:])
+    authorities = FakeTpm().root.certificate * 2
+    with run_software_tpm(elliptic=True) as running:
+        write_nv_index(running.path, 0x1C00100, authorities[:300])
+        write_nv_index(running.path, 0x1C00101, authorities[300:])
         with connect_to_tpm(running.path) as tpm:
             point = tpm.create_primary_key(
                 client.ENDORSEMENT_KEYS[client.LOW_RSA][1] + encode_sized_buffer(bytes(256))
             )[1][-256:]
-        given = running.root.endorsing(rsa.RSAPublicNumbers(65537, int.from_bytes(point)).public_key())
-        (tmp_path / "ek.pem").write_text(pem(given).decode(), encoding="utf-16", newline="\r\n")
+        given = running.root.issue_endorsement_certificate(
+            rsa.RSAPublicNumbers(65537, int.from_bytes(point)).public_key()
+        )
+        (tmp_path / "ek.pem").write_text(encode_pem(given).decode(), encoding="utf-16", newline="\r\n")
         device = parse_attester(running.attester, str(tmp_path / "ek.pem"))
         quoted = device.generate_quote(NONCE, [wrap_secret_for_tpm(*device.get_identity(), b"secret")])
         assert (quoted.certificates, quoted.secrets) == ((given, authorities), (b"secret",))
@@ -98,7 +100,7 @@ def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_p
 
 
 def test_a_tpm_without_a_certificate_quotes():
-    with software_tpm(None) as running:
+    with run_software_tpm(None) as running:
         device = parse_attester(running.attester)
         quoted = device.generate_quote(NONCE, [b"anything"])
         assert device.get_identity() == (b"", quoted.key)
@@ -106,7 +108,7 @@ def test_a_tpm_without_a_certificate_quotes():
 
 
 def test_another_key_at_the_usual_handle_is_passed_over():
-    with software_tpm(elliptic=True, persistent=False) as running:
+    with run_software_tpm(elliptic=True, persistent=False) as running:
         stored, template, _ = client.ENDORSEMENT_KEYS[0x1C0000A]
         with connect_to_tpm(running.path) as tpm:
             other, _ = tpm.create_primary_key(
@@ -171,7 +173,7 @@ def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
 
 
 def test_a_password_of_the_hierarchy_is_named():
-    with software_tpm(None) as running:
+    with run_software_tpm(None) as running:
         with connect_to_tpm(running.path) as tpm:
             tpm.execute_command(0x129, [client.ENDORSEMENT], encode_sized_buffer(b"password"), PASSWORD)
         with pytest.raises(ConfigError, match="Clear the endorsement hierarchy's password"):

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from comity.node.coalition import coalition_file
-from houses import draft, make_member
+from in_process_nodes import create_member, draft_test_coalition
 
 pytestmark = pytest.mark.slow
 LOADED_MODULES = """
@@ -91,5 +91,5 @@ def test_a_later_step_of_a_process_measures_new_files_and_imports(tmp_path):
 def test_a_coalition_file_is_read_anew_after_it_was_replaced(tmp_path):
     files = {member: tmp_path / f"{member}.toml" for member in ("north.example", "south.example")}
     for member, path in files.items():
-        coalition_file.write_coalition_file(path, draft([make_member(tmp_path, member)]))
+        coalition_file.write_coalition_file(path, draft_test_coalition([create_member(tmp_path, member)]))
     run(tmp_path, REPLACED_FILE, {}, *files.values())

@@ -27,9 +27,18 @@ from comity.steps.exec.command_measurement import (
 from comity.steps.exec.intent_file import read_plan
 from comity.steps.storage.disk.asset_folder import get_sidecar_path, list_earlier_versions
 from comity_process import DEVNULL, PIPE, ComityProcess
-from exec_runs import INTENT, PATIENTS, WORK, Bench
-from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
-from houses import environment
+from exec_runs import INTENT, PATIENTS, WORK_SCRIPT, ExecWorkspace
+from fake_node import (
+    MEMBER,
+    FakeNode,
+    ScriptedApiError,
+    decide_defer,
+    decide_execute,
+    decide_refuse,
+    decide_ungoverned,
+    make_restrict_decider,
+)
+from in_process_nodes import build_clean_environment
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("exec")]
 
@@ -39,7 +48,9 @@ COLUMNS = ["time", "sex"]
 # What is permitted
 
 
-def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeNode, bench: Bench) -> None:
+def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     done = bench.run("--json")
     assert done.status == 0, done.errors
     assert bench.released.read_text() == PATIENTS
@@ -57,18 +68,18 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     assert "does not list" in explain_unreviewable_source(
         ["python", str(bench.patients)], bench.folder, lists
     )
-    (made,) = node.actuations
+    (made,) = node.materializations
     digest = hashlib.sha256(PATIENTS.encode()).hexdigest()
     assert (made.digest, made.rows, made.columns, made.media_type) == (digest, 3, COLUMNS, "text/csv")
     assert json.loads(get_sidecar_path(bench.released).read_text())["digest"] == digest
     report = done.json
     assert (report["outcome"], report["status"], report["inputs"]) == ("execute", 0, {"patients": "ac" * 32})
     assert report["outputs"]["released"]["became"] == "promoted"
-    assert bench.left_over() == []
+    assert bench.list_staged_files() == []
 
 
 @pytest.mark.quick
-def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Bench) -> None:
+def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: ExecWorkspace) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"import pathlib\npathlib.Path({str(marker)!r}).touch()\n")
     seen: list[bool] = []
@@ -85,12 +96,12 @@ def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Be
 
 
 def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
-    node: FakeNode, bench: Bench
+    node: FakeNode, bench: ExecWorkspace
 ) -> None:
     assert bench.run().status == 0
     before = bench.released.read_bytes()
-    node.otherwise = restricted(["time"])
-    bench.work.write_text(WORK.replace("(rows)", "(rows + '4,4\\n')"))
+    node.otherwise = make_restrict_decider(["time"])
+    bench.work.write_text(WORK_SCRIPT.replace("(rows)", "(rows + '4,4\\n')"))
     plain = bench.intent.read_text()
     bench.intent.write_text(f'{plain}beyond_permit = "discard"')
     done = bench.run("--json")
@@ -99,7 +110,11 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert (made["became"], made["causes"][0]["code"]) == ("discarded", "staged_column_not_permitted")
     (said,) = node.discards
     assert [cause.code for cause in said.causes] == ["staged_column_not_permitted"]
-    assert (bench.released.read_bytes(), len(node.actuations), bench.left_over()) == (before, 1, [])
+    assert (bench.released.read_bytes(), len(node.materializations), bench.list_staged_files()) == (
+        before,
+        1,
+        [],
+    )
     # Without the setting, the output is restricted.
     bench.intent.write_text(plain)
     assert bench.run().status == 0
@@ -107,8 +122,10 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert [version.read_text() for version in list_earlier_versions(bench.released)] == [PATIENTS]
 
 
-def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:
-    node.otherwise = restricted(["time"])
+def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
+    node.otherwise = make_restrict_decider(["time"])
     bench.work.write_text(
         "import csv, json, os\n"
         "allowed = json.loads(os.environ['COMITY_PERMITTED'])['released']['columns']\n"
@@ -123,45 +140,47 @@ def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: Fak
 
 
 @pytest.mark.parametrize("line", ["open(__file__, 'a').write('# more')", "os.unlink(__file__)"])
-def test_code_that_was_changed_while_it_ran_makes_nothing(node: FakeNode, bench: Bench, line: str) -> None:
-    bench.work.write_text(WORK + line)
+def test_code_that_was_changed_while_it_ran_makes_nothing(
+    node: FakeNode, bench: ExecWorkspace, line: str
+) -> None:
+    bench.work.write_text(WORK_SCRIPT + line)
     done = bench.run("--json")
     assert done.json["outputs"]["released"]["causes"][0]["code"] == "context_drifted"
     assert (len(node.discards), bench.released.exists()) == (1, False)
 
 
 def test_a_package_that_was_installed_while_it_ran_makes_nothing(
-    node: FakeNode, bench: Bench, tmp_path: Path
+    node: FakeNode, bench: ExecWorkspace, tmp_path: Path
 ) -> None:
     (site := tmp_path / "site").mkdir()
-    bench.work.write_text(WORK + f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
+    bench.work.write_text(WORK_SCRIPT + f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
     words = ["exec", "--home", bench.home, "--intent", bench.intent, "--", sys.executable, bench.work]
     done = subprocess.run(
         [Path(sys.executable).with_name("comity"), *words],
-        env=environment(PYTHONPATH=f"{site}:{Path(__file__).parents[3] / 'src'}"),
+        env=build_clean_environment(PYTHONPATH=f"{site}:{Path(__file__).parents[3] / 'src'}"),
         capture_output=True,
         check=False,
     )
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
-def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: Bench) -> None:
+def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: ExecWorkspace) -> None:
     text = INTENT.replace('format = "csv"', 'format = "file"\nmedia_type = "application/pdf"')
     bench.intent.write_text(text)
     assert bench.run().status == 0
-    (made,) = node.actuations
+    (made,) = node.materializations
     assert (made.media_type, made.rows, made.columns) == ("application/pdf", 0, [])
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     done = bench.run("--json")
     assert (done.status, done.json["status"]) == (1, None)
     assert done.json["causes"][0]["code"] == "restriction_not_enforceable"
-    assert len(node.said("/v1/starts", object)) == 1
+    assert len(node.list_requests("/v1/starts", object)) == 1
 
 
 def test_without_a_policy_the_files_are_put_in_place_and_no_record_is_made(
-    node: FakeNode, bench: Bench
+    node: FakeNode, bench: ExecWorkspace
 ) -> None:
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     get_sidecar_path(bench.patients).unlink()
     node.ledger.clear()
     done = bench.run("--json")
@@ -170,34 +189,34 @@ def test_without_a_policy_the_files_are_put_in_place_and_no_record_is_made(
     node.otherwise = nothing_governed
     done = bench.run("--json")
     assert done.json["outputs"]["released"]["became"] == "ungoverned"
-    assert (bench.released.read_text(), node.actuations) == (PATIENTS, [])
+    assert (bench.released.read_text(), node.materializations) == (PATIENTS, [])
 
 
 def nothing_governed(form: Any) -> Any:
-    return replace(ungoverned(form), governed_inputs=[])
+    return replace(decide_ungoverned(form), governed_inputs=[])
 
 
 # What is not
 
 
-def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: Bench) -> None:
-    node.otherwise = refused
+def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: ExecWorkspace) -> None:
+    node.otherwise = decide_refuse
     done = bench.run()
     assert done.status == 1
     assert "not started. Outcome: refuse" in done.errors
     assert "the purpose is not allowed" in done.errors
     assert "vote from clinic-south.example: refuse" in done.errors
-    assert node.said("/v1/starts", object) == []
+    assert node.list_requests("/v1/starts", object) == []
 
 
 @pytest.mark.parametrize("written", [True, False])
 def test_another_organizations_asset_is_refused_before_anything_runs(
-    node: FakeNode, bench: Bench, *, written: bool
+    node: FakeNode, bench: ExecWorkspace, *, written: bool
 ) -> None:
     """Also where the node has not said yet whose is what."""
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     if written:
-        node.governs("*/patients")
+        node.set_governed_patterns("*/patients")
     bench.intent.write_text(INTENT.replace('asset = "released"', 'asset = "other.example/summary"'))
     done = bench.run("--json")
     assert (done.status, done.json["status"], done.json["outcome"]) == (1, None, "refuse")
@@ -206,63 +225,63 @@ def test_another_organizations_asset_is_refused_before_anything_runs(
     assert (node.calls, bench.released.exists()) == ([], False)
 
 
-def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: Bench) -> None:
-    node.governs("*/patients")
+def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: ExecWorkspace) -> None:
+    node.set_governed_patterns("*/patients")
     bench.intent.write_text(INTENT.replace('asset = "released"', f'asset = "{MEMBER}/released"'))
-    node.otherwise = ungoverned
+    node.otherwise = decide_ungoverned
     bench.run()
     assert [each.asset for form in node.steps for each in form.outputs] == [f"{MEMBER}/released"]
 
 
 def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
-    node: FakeNode, bench: Bench
+    node: FakeNode, bench: ExecWorkspace
 ) -> None:
-    node.otherwise = deferred
+    node.otherwise = decide_defer
     done = bench.run("--run", "night-7")
     assert done.status == 75
     assert "needs an approval by health/dpo" in done.errors
     assert "--run night-7" in done.errors
-    node.otherwise = execute
+    node.otherwise = decide_execute
     assert bench.run("--run", "night-7").status == 0
     assert [form.run for form in node.steps] == ["night-7", "night-7"]
 
 
-def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: Bench) -> None:
-    node.decisions["release"] = [deferred, deferred, execute]
+def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: ExecWorkspace) -> None:
+    node.decisions["release"] = [decide_defer, decide_defer, decide_execute]
     done = bench.run("--wait", 60)
     assert done.status == 0, done.errors
     assert "is waiting for an approval by health/dpo" in done.errors
 
 
-def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, bench: Bench) -> None:
+def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     done = bench.run("--json")
     assert (done.status, done.json["status"]) == (1, None)
     assert done.json["causes"][0]["code"] == "digest_differs"
-    assert node.said("/v1/starts", object) == []
+    assert node.list_requests("/v1/starts", object) == []
 
     def no_start(form: StartRequest) -> StartResponse:
-        raise Refusal(409, "store_without_copies")
+        raise ScriptedApiError(409, "store_without_copies")
 
     node.starts = [no_start]
     bench.patients.write_text(PATIENTS)
     assert bench.run().status != 0
     # The node is told, for `comity why`.
-    told = [each.codes for each in node.said("/v1/refusals", RefusalRequest)]
+    told = [each.codes for each in node.list_requests("/v1/refusals", RefusalRequest)]
     assert told == [["digest_differs"], ["store_without_copies"]]
 
 
 @pytest.mark.quick
-def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Bench) -> None:
+def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
-    node.otherwise = lambda form: replace(execute(form), votes={MEMBER: "execute"})
+    node.otherwise = lambda form: replace(decide_execute(form), votes={MEMBER: "execute"})
     said = bench.run().errors
     assert "was not started. The members permitted it, but this machine refused it" in said
     assert "so the permit was not used (intent " in said
     assert f"vote from {MEMBER}: execute" in said
 
 
-def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Bench) -> None:
+def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: ExecWorkspace) -> None:
     def swap(form: ReadRequest) -> None:
         bench.patients.write_text("time,sex\n9,9\n")
 
@@ -272,16 +291,21 @@ def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Benc
 
 
 def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
-    node: FakeNode, bench: Bench
+    node: FakeNode, bench: ExecWorkspace
 ) -> None:
-    bench.work.write_text(WORK + "raise SystemExit(7)\n")
+    bench.work.write_text(WORK_SCRIPT + "raise SystemExit(7)\n")
     done = bench.run()
     assert done.status == 7
     assert "Nothing was committed" in done.errors
-    assert (node.actuations, node.discards, bench.released.exists(), bench.left_over()) == ([], [], False, [])
+    assert (node.materializations, node.discards, bench.released.exists(), bench.list_staged_files()) == (
+        [],
+        [],
+        False,
+        [],
+    )
 
 
-def test_without_a_node_nothing_is_started(bench: Bench, node: FakeNode) -> None:
+def test_without_a_node_nothing_is_started(bench: ExecWorkspace, node: FakeNode) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"open({str(marker)!r}, 'w')\n")
     node.status, node.raw = 503, b'{"code": "no_quorum", "message": "starting"}'
@@ -297,7 +321,7 @@ def test_without_a_node_nothing_is_started(bench: Bench, node: FakeNode) -> None
 @pytest.mark.quick
 @pytest.mark.parametrize("reads", [False, True])
 def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
-    node: FakeNode, bench: Bench, *, reads: bool
+    node: FakeNode, bench: ExecWorkspace, *, reads: bool
 ) -> None:
     """What is decided then may rest on newer inputs than those that the command is given."""
     if not reads:
@@ -306,19 +330,21 @@ def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
         )
 
     def lapsed(form: StartRequest) -> StartResponse:
-        raise Refusal(409, "permit_expired", "ask again")
+        raise ScriptedApiError(409, "permit_expired", "ask again")
 
-    node.decisions["release"] = [execute, lambda form: replace(execute(form), intent="cd" * 32)]
+    node.decisions["release"] = [decide_execute, lambda form: replace(decide_execute(form), intent="cd" * 32)]
     node.starts = [lapsed]
     done = bench.run("--json", command=("sh", "-c", 'echo n > "$COMITY_OUTPUT_RELEASED"'))
     if reads:
-        assert (done.status, done.json["error"]["code"], node.actuations) == (1, "permit_expired", [])
+        assert (done.status, done.json["error"]["code"], node.materializations) == (1, "permit_expired", [])
     else:
         assert (done.status, done.json["intent"]) == (0, "cd" * 32), done.errors
-        assert [each.intent for each in node.actuations] == ["cd" * 32]
+        assert [each.intent for each in node.materializations] == ["cd" * 32]
 
 
-def test_a_program_that_is_not_there_is_said_before_anything_is_asked(node: FakeNode, bench: Bench) -> None:
+def test_a_program_that_is_not_there_is_said_before_anything_is_asked(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     done = bench.run(command=("no-such-program",))
     assert (done.status, node.calls) == (2, [])
     assert "no-such-program" in done.errors
@@ -329,11 +355,11 @@ def test_a_program_that_is_not_there_is_said_before_anything_is_asked(node: Fake
 
 @pytest.mark.parametrize("when", ["started", "working", "before the record", "after the record"])
 def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
-    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch, when: str
+    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     assert bench.run().status == 0
     before = bench.released.read_text()
-    script = WORK.replace("(rows)", "(rows + '4,4\\n')")
+    script = WORK_SCRIPT.replace("(rows)", "(rows + '4,4\\n')")
     bench.work.write_text(script)
     victim: list[ComityProcess] = []
 
@@ -351,7 +377,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
             if after:
                 answer(self, form)
             kill()
-            raise Refusal(503, "no_quorum")
+            raise ScriptedApiError(503, "no_quorum")
 
         monkeypatch.setattr(FakeNode, name, act)
 
@@ -370,24 +396,24 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert bench.released.read_text() == before
     if when == "after the record":
         # Whoever asks next puts in place what was recorded, before anything else.
-        node.otherwise = refused
+        node.otherwise = decide_refuse
         assert bench.run().status == 1
         assert bench.released.read_text() == before + "4,4\n"
         assert json.loads(get_sidecar_path(bench.released).read_text())["digest"] == new
-        node.otherwise = execute
+        node.otherwise = decide_execute
     bench.work.write_text(script)
     assert bench.run("--run", "night-1").status == 0
     assert bench.released.read_text() == before + "4,4\n"
-    assert bench.left_over() == []
+    assert bench.list_staged_files() == []
 
 
-def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: Bench) -> None:
-    bench.work.write_text("print('ready', flush=True)\ninput()\n" + WORK)
+def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: ExecWorkspace) -> None:
+    bench.work.write_text("print('ready', flush=True)\ninput()\n" + WORK_SCRIPT)
     slow = bench.start(stdin=PIPE)
     assert slow.stdout is not None
     assert slow.stdout.readline() == "ready\n"
     other = bench.folder / "other.py"
-    other.write_text(WORK)
+    other.write_text(WORK_SCRIPT)
     assert bench.run(command=(sys.executable, other)).status == 0
     _, errors = slow.communicate("go\n", timeout=60)
     assert slow.returncode == 0, errors
@@ -430,7 +456,7 @@ def test_only_a_link_to_the_whole_environment_gives_this_python(
     assert is_current_interpreter(tmp_path / "venv/bin/python") == is_same
 
 
-def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: Bench) -> None:
+def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: ExecWorkspace) -> None:
     assert is_current_interpreter(Path(sys.executable))
     assert not is_current_interpreter(Path("/bin/sh"))
     bench.run()
@@ -485,9 +511,9 @@ def test_no_dagster_is_imported() -> None:
     ],
 )
 def test_what_is_wrong_in_an_intent_file_is_named(
-    node: FakeNode, bench: Bench, old: str, new: str, said: str
+    node: FakeNode, bench: ExecWorkspace, old: str, new: str, said: str
 ) -> None:
-    node.governs("*/patients", f"{MEMBER}/released")
+    node.set_governed_patterns("*/patients", f"{MEMBER}/released")
     text = bench.intent.read_text()
     assert old in text
     bench.intent.write_text(text.replace(old, new, 1))
@@ -513,7 +539,7 @@ def test_what_is_wrong_in_an_intent_file_is_named(
     ],
 )
 def test_no_output_takes_the_place_of_another_file(
-    node: FakeNode, bench: Bench, file: str, said: str
+    node: FakeNode, bench: ExecWorkspace, file: str, said: str
 ) -> None:
     (bench.folder / "lib").mkdir()
     (bench.folder / "link").symlink_to(bench.own)
@@ -523,15 +549,15 @@ def test_no_output_takes_the_place_of_another_file(
     assert f"outputs.second.file: {said}" in done.errors
 
 
-def test_an_asset_may_be_made_in_the_place_where_it_was_read(node: FakeNode, bench: Bench) -> None:
+def test_an_asset_may_be_made_in_the_place_where_it_was_read(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.intent.write_text(
         INTENT.replace('"released"', '"patients"').replace("released.csv", "patients.csv")
     )
     assert bench.run().status == 0
-    assert node.actuations[0].asset == f"{MEMBER}/patients"
+    assert node.materializations[0].asset == f"{MEMBER}/patients"
 
 
-def test_an_intent_file_without_end_is_not_read(node: FakeNode, bench: Bench) -> None:
+def test_an_intent_file_without_end_is_not_read(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.intent.write_text(INTENT + "#" * 300_000)
     assert bench.run().status == 2
 
@@ -585,7 +611,7 @@ def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
 
 
 def test_what_a_node_says_of_a_sidecar_is_not_believed(
-    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from comity.node.client.step_schemas import MaterializationResponse
 
@@ -597,4 +623,4 @@ def test_what_a_node_says_of_a_sidecar_is_not_believed(
     assert done.status == 1
     assert not bench.released.exists()
     # The bytes stay beside: what was recorded is put in place when the node says so.
-    assert [each for each in bench.left_over() if each.name.startswith("released.csv.")]
+    assert [each for each in bench.list_staged_files() if each.name.startswith("released.csv.")]

@@ -16,10 +16,10 @@ from comity.steps.exec.governed_process import validate_plan_assets
 from comity.steps.exec.intent_file import read_plan
 from comity.steps.storage.disk.asset_folder import VERSIONS_FOLDER, get_sidecar_path
 from comity.steps.storage.input_asset import list_rejection_causes
-from sidecars import sidecar
-from specimens import specimens
+from sample_records import build_sample_records
+from sidecars import build_sidecar
 
-MADE: Any = decode_body(specimens()["actuation"])
+MADE: Any = decode_body(build_sample_records()["actuation"])
 WRITER, _, OWN = MADE.asset.partition("/")
 PART = MADE.partition
 
@@ -42,7 +42,7 @@ def file(tmp_path: Path) -> Path:
     (tmp_path / "own").mkdir()
     made = tmp_path / "own/x.csv"
     made.write_text("a\n1\n")
-    get_sidecar_path(made).write_bytes(sidecar(1))
+    get_sidecar_path(made).write_bytes(build_sidecar(1))
     return made
 
 
@@ -75,7 +75,7 @@ def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
 
 
 def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: Path, file: Path) -> None:
-    get_sidecar_path(file).write_bytes(sidecar(1)[:-9])
+    get_sidecar_path(file).write_bytes(build_sidecar(1)[:-9])
     with pytest.raises(ConfigError, match=r"Cannot read .*x\.csv\.comity"):
         check(tmp_path, "biling")
     # The node refuses the input, with its own reason.

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from answer_types import differences
 from comity.node.client import CodedReason, StepRequest, StepResponse
-from exec_runs import Bench
-from fake_node import FakeNode, execute, restricted
+from exec_runs import ExecWorkspace
+from fake_node import FakeNode, decide_execute, make_restrict_decider
+from response_types import find_type_mismatches
 
 pytestmark = pytest.mark.slow
 
@@ -18,21 +18,23 @@ BY_SEX = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
 def only_time_is_listed(form: StepRequest) -> StepResponse:
-    answer = execute(form)
+    answer = decide_execute(form)
     return replace(answer, outputs=[replace(each, columns=["time"]) for each in answer.outputs])
 
 
-def test_a_column_that_the_policy_does_not_list_is_named(node: FakeNode, bench: Bench) -> None:
+def test_a_column_that_the_policy_does_not_list_is_named(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = only_time_is_listed
     done = bench.run()
     assert "dropped column 'sex' (not listed in `columns` in the policy entry for released)" in done.errors
     assert (done.status, bench.released.read_text()) == (0, "time\n1\n2\n3\n")
 
 
-def test_the_report_has_the_columns_and_rows_that_comity_left_out(node: FakeNode, bench: Bench) -> None:
-    node.otherwise = restricted(["time"], BY_SEX)
+def test_the_report_has_the_columns_and_rows_that_comity_left_out(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
+    node.otherwise = make_restrict_decider(["time"], BY_SEX)
     report = bench.run("--json").json
-    assert differences("ExecReport", report) == []
+    assert find_type_mismatches("ExecReport", report) == []
     made = report["outputs"]["released"]
     assert (made["columns_withheld"], made["rows_withheld"]) == (["sex"], 1)
     assert "To see the rule, run `comity why released`" in made["changes"][0]
@@ -40,19 +42,21 @@ def test_the_report_has_the_columns_and_rows_that_comity_left_out(node: FakeNode
 
 
 @pytest.mark.parametrize("setting", ["", 'beyond_permit = "discard"'])
-def test_groups_that_comity_cannot_see_get_no_record(node: FakeNode, bench: Bench, setting: str) -> None:
-    node.otherwise = restricted(["time"], BY_SEX)
+def test_groups_that_comity_cannot_see_get_no_record(
+    node: FakeNode, bench: ExecWorkspace, setting: str
+) -> None:
+    node.otherwise = make_restrict_decider(["time"], BY_SEX)
     bench.intent.write_text(bench.intent.read_text() + setting)
     report = bench.run(
         "--json", command=("sh", "-c", 'printf "time\\n3\\n" > "$COMITY_OUTPUT_RELEASED"')
     ).json
     (cause,) = report["causes"] if setting else report["outputs"]["released"]["causes"]
     assert (cause["code"], report["status"]) == ("obligation_column_missing", None if setting else 0)
-    assert (node.actuations, bench.released.exists()) == ([], False)
+    assert (node.materializations, bench.released.exists()) == ([], False)
 
 
 def test_a_recording_whose_answer_is_lost_is_asked_for_again(
-    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = FakeNode._actuate
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from comity.steps.exec import child_processes as process_command
-from exec_runs import END_S, PATIENTS, Bench, ended
+from exec_runs import EXIT_TIMEOUT_S, PATIENTS, ExecWorkspace, wait_for_result
 from fake_node import FakeNode
 
 pytestmark = pytest.mark.xdist_group("exec")
@@ -34,7 +34,7 @@ def end(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
+def test_the_output_is_the_commands_own(node: FakeNode, bench: ExecWorkspace) -> None:
     with bench.work.open("a") as work:
         work.write("print('its own words')\n")
     done = bench.run()
@@ -47,7 +47,7 @@ def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
 def test_a_signal_reaches_the_command_and_its_end_is_told(
-    node: FakeNode, bench: Bench, number: signal.Signals
+    node: FakeNode, bench: ExecWorkspace, number: signal.Signals
 ) -> None:
     bench.work.write_text(
         "import select, signal, sys\n"
@@ -60,14 +60,14 @@ def test_a_signal_reaches_the_command_and_its_end_is_told(
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"
     process.send_signal(number)
-    assert ended(process).status == 40
+    assert wait_for_result(process).status == 40
 
 
 @pytest.mark.slow
-def test_a_command_that_a_signal_ended_is_told_as_a_shell_does(node: FakeNode, bench: Bench) -> None:
+def test_a_command_that_a_signal_ended_is_told_as_a_shell_does(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.work.write_text("import os\nos.kill(os.getpid(), 9)\n")
     assert bench.run().status == 128 + 9
-    assert node.actuations == []
+    assert node.materializations == []
 
 
 AFTER_ITS_END = "while kill -0 $$ 2>/dev/null; do :; done"
@@ -75,7 +75,7 @@ AFTER_ITS_END = "while kill -0 $$ 2>/dev/null; do :; done"
 
 
 @pytest.mark.slow
-def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench: Bench) -> None:
+def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench: ExecWorkspace) -> None:
     late = f'({AFTER_ITS_END}; cat "$COMITY_INPUT_PATIENTS" > "$COMITY_OUTPUT_RELEASED") &'
     done = bench.run(command=("sh", "-c", late))
     assert (done.status, bench.released.read_text()) == (0, PATIENTS), done.errors
@@ -91,7 +91,7 @@ def test_what_is_left_in_another_group_is_waited_for(end: Path) -> None:
     assert done.splitlines()[-1] == str(process_command.CommandExit(0, has_leftovers=True))
 
 
-def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench, end: Path) -> None:
+def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: ExecWorkspace, end: Path) -> None:
     """A signal ends the waiting for what the command leaves running."""
     copy = 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'
     stays = f"({AFTER_ITS_END}; kill $PPID; read line < '{end}') > /dev/null 2>&1 &"
@@ -158,7 +158,7 @@ def test_a_signal_that_is_ignored_stays_so() -> None:
 def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
     with process_command._forward_signals() as signals:
         os.kill(os.getpid(), signal.SIGUSR1)
-        assert select.select([signals.wakeup_fd], [], [], END_S)[0]
+        assert select.select([signals.wakeup_fd], [], [], EXIT_TIMEOUT_S)[0]
         signals.wait_for_signal()
         assert signals._pending_signals == [signal.SIGUSR1]
 
@@ -184,4 +184,6 @@ def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() 
 
 
 def _output(*command: str) -> str:
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=END_S, check=True).stdout
+    return subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, timeout=EXIT_TIMEOUT_S, check=True
+    ).stdout

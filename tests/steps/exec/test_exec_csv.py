@@ -7,7 +7,7 @@ import pytest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import parse_toml
 from comity.steps.exec.intent_file import read_plan
-from exec_runs import Bench
+from exec_runs import ExecWorkspace
 from fake_node import FakeNode
 
 pytestmark = pytest.mark.xdist_group("exec")
@@ -19,7 +19,9 @@ TEXT = "time;site\n1,5;Zoë\n"
 
 
 @pytest.mark.slow
-def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNode, bench: Bench) -> None:
+def test_each_output_is_one_table_or_names_the_setting_that_decides(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     outputs = [
         OUTPUT.format("known"),
         OUTPUT.format("asked"),
@@ -39,7 +41,7 @@ def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNo
     assert "Specify these settings under [outputs.asked] in the intent file" in done.errors
     for name in ("known", "set"):
         assert (bench.own / f"{name}.csv").read_text(encoding="utf-8") == "time,site\n1.5,Zoë\n"
-    assert [(made.rows, made.columns) for made in node.actuations] == [(1, ["time", "site"])] * 2
+    assert [(made.rows, made.columns) for made in node.materializations] == [(1, ["time", "site"])] * 2
     (said,) = node.discards
     assert (said.size, said.causes[0].code) == (len(TEXT.encode()), "not_a_table")
 

@@ -8,10 +8,18 @@ from typing import Any
 
 import pytest
 
-from answer_types import differences
 from comity.node.client import CodedReason, StartRequest, StartResponse
-from exec_runs import INTENT, Bench
-from fake_node import MEMBER, Decide, FakeNode, Refusal, execute, restricted, ungoverned
+from exec_runs import INTENT, ExecWorkspace
+from fake_node import (
+    MEMBER,
+    DecisionFunction,
+    FakeNode,
+    ScriptedApiError,
+    decide_execute,
+    decide_ungoverned,
+    make_restrict_decider,
+)
+from response_types import find_type_mismatches
 
 pytestmark = pytest.mark.xdist_group("exec")
 
@@ -22,7 +30,7 @@ THREE = "".join(
 """Outputs of an intent file, in the order in which they are settled."""
 
 
-def making_three(bench: Bench, second: str = "open(p, 'w').write('n\\n2\\n')") -> None:
+def making_three(bench: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\\n')") -> None:
     """Have the command write three outputs, the second one by a line of its own with `p` for its place."""
     bench.intent.write_text(INTENT.partition("[outputs")[0] + THREE)
     bench.work.write_text(
@@ -44,11 +52,11 @@ def making_three(bench: Bench, second: str = "open(p, 'w').write('n\\n2\\n')") -
     ],
 )
 def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
-    node: FakeNode, bench: Bench, planted: str
+    node: FakeNode, bench: ExecWorkspace, planted: str
 ) -> None:
     making_three(bench, planted)
     done = bench.run("--json")
-    assert differences("ExecReport", done.json) == []
+    assert find_type_mismatches("ExecReport", done.json) == []
     outputs = done.json["outputs"]
     assert [made["became"] for made in outputs.values()] == ["promoted", "discarded", "promoted"]
     assert (done.status, outputs["second"]["causes"][0]["code"]) == (1, "file_unusable")
@@ -63,7 +71,7 @@ def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
 
 @pytest.mark.slow
 def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
-    node: FakeNode, bench: Bench
+    node: FakeNode, bench: ExecWorkspace
 ) -> None:
     """Each start counts as an attempt."""
     making_three(bench, "")
@@ -72,26 +80,26 @@ def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
         return StartResponse("57" * 32, 1)
 
     def lapsed(form: StartRequest) -> StartResponse:
-        raise Refusal(409, "permit_expired", "ask again")
+        raise ScriptedApiError(409, "permit_expired", "ask again")
 
     node.starts = [begun, lapsed]
     assert bench.run("--json", command=("true",)).json["status"] == 0
-    starts = [form.asset.rpartition("/")[2] for form in node.said("/v1/starts", StartRequest)]
+    starts = [form.asset.rpartition("/")[2] for form in node.list_requests("/v1/starts", StartRequest)]
     assert starts == ["released", "second", "second", "third"]
 
 
 @pytest.mark.slow
 def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
-    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     making_three(bench)
     answer = FakeNode._actuate
 
     def silent(self: FakeNode, form: Any) -> Any:
         if form.asset.endswith("/second"):
-            raise Refusal(503, "no_quorum")
+            raise ScriptedApiError(503, "no_quorum")
         if form.asset.endswith("/third"):
-            raise Refusal(409, "adverse_held")
+            raise ScriptedApiError(409, "adverse_held")
         return answer(self, form)
 
     monkeypatch.setattr(FakeNode, "_actuate", silent)
@@ -102,11 +110,15 @@ def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
     assert [(form.asset, form.causes[0].code) for form in node.discards] == [
         (f"{MEMBER}/third", "adverse_held")
     ], "the records say why nothing came of the work"
-    assert any(each.name.startswith("second.csv.") for each in bench.left_over()), "it may be recorded"
+    assert any(each.name.startswith("second.csv.") for each in bench.list_staged_files()), (
+        "it may be recorded"
+    )
 
 
 @pytest.mark.slow
-def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNode, bench: Bench) -> None:
+def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     in_the_way = str(bench.own / "second.csv" / "in the way")
     making_three(bench, f"open(p, 'w').write('n\\n2\\n'); os.makedirs({in_the_way!r})")
     done = bench.run("--json")
@@ -123,7 +135,7 @@ def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNod
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("name", ["second.csv", "second.csv.comity"])
 def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
-    node: FakeNode, bench: Bench, name: str
+    node: FakeNode, bench: ExecWorkspace, name: str
 ) -> None:
     making_three(bench)
     (bench.own / name).mkdir(parents=True)
@@ -136,7 +148,7 @@ def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("leads_to", ["", "pipe", "/proc/self/fd/1"])
 def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
-    node: FakeNode, bench: Bench, leads_to: str
+    node: FakeNode, bench: ExecWorkspace, leads_to: str
 ) -> None:
     """As `/dev/null` would be for the whole machine, by somebody who is root and wants no output."""
     making_three(bench)
@@ -151,23 +163,25 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
 
 
 @pytest.mark.slow
-def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: Bench) -> None:
+def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: ExecWorkspace) -> None:
     """R's `write.table` writes the names of rows so."""
-    node.otherwise = restricted(["time"])
+    node.otherwise = make_restrict_decider(["time"])
     bench.work.write_text(
         "import os\nopen(os.environ['COMITY_OUTPUT_RELEASED'], 'w').write('\"time\"\\n\"patient-17\",1\\n')\n"
     )
     made = bench.run("--json").json["outputs"]["released"]
     assert (made["became"], made["causes"][0]["code"]) == ("discarded", "not_a_table")
-    assert (node.actuations, len(node.discards), bench.released.exists()) == ([], 1, False)
+    assert (node.materializations, len(node.discards), bench.released.exists()) == ([], 1, False)
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("sites", [("007", "7", "7.0"), ("", "", "")])
 def test_a_sample_has_the_groups_of_what_the_command_wrote(
-    node: FakeNode, bench: Bench, sites: tuple[str, ...]
+    node: FakeNode, bench: ExecWorkspace, sites: tuple[str, ...]
 ) -> None:
-    decide = restricted(["time", "site"], CodedReason("min_group_rows", {"column": "site", "rows": 3}))
+    decide = make_restrict_decider(
+        ["time", "site"], CodedReason("min_group_rows", {"column": "site", "rows": 3})
+    )
     node.otherwise = lambda form: replace(decide(form), way="sampled")
     bench.intent.write_text(f'{bench.intent.read_text()}beyond_permit = "discard"')
     text = "time,site\n" + "".join(f"1,{site}\n" for site in sites)
@@ -176,9 +190,9 @@ def test_a_sample_has_the_groups_of_what_the_command_wrote(
     assert (made["became"], made["causes"][0]["code"]) == ("discarded", "staged_rows_not_permitted")
 
 
-@pytest.mark.parametrize("decide", [execute, ungoverned])
+@pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
 def test_a_command_that_wrote_nothing_is_told_where_it_was_expected(
-    node: FakeNode, bench: Bench, decide: Decide
+    node: FakeNode, bench: ExecWorkspace, decide: DecisionFunction
 ) -> None:
     node.otherwise = decide
     done = bench.run(command=("true",))

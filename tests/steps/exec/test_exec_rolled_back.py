@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from api_calls import solo
+from api_calls import run_solo_node
 from comity.node.client import VerificationRequest
-from exec_runs import Bench, Done
-from houses import RunningHouse
+from exec_runs import ExecResult, ExecWorkspace
+from in_process_nodes import InProcessNode
 
 pytestmark = pytest.mark.slow
 
@@ -28,22 +28,24 @@ versions = 1
 READS_A = '[inputs.a]\nasset = "plain/a"\nfile = "own/a.csv"\n'
 
 
-async def run(bench: Bench, asset: str, script: str, inputs: str = "") -> Any:
+async def run(bench: ExecWorkspace, asset: str, script: str, inputs: str = "") -> Any:
     bench.intent.write_text(INTENT.format(asset=asset, inputs=inputs))
-    done: Done = await trio.to_thread.run_sync(lambda: bench.run("--json", command=("sh", "-c", script)))
+    done: ExecResult = await trio.to_thread.run_sync(
+        lambda: bench.run("--json", command=("sh", "-c", script))
+    )
     assert done.status == 0, done
     return done.json["outputs"]["made"]["actuation"]
 
 
-async def fail(house: RunningHouse, version: str) -> None:
+async def fail(house: InProcessNode, version: str) -> None:
     form = VerificationRequest(version, "failed")
-    assert (await house.ask(lambda client: client.publish_verification(form), "operator")).counts
+    assert (await house.call_api(lambda client: client.publish_verification(form), "operator")).counts
 
 
 async def test_a_version_that_was_found_wrong_gives_way(place: Path) -> None:
     """Nobody reads in between, and the store keeps one version before: that has to be the one that stands."""
-    async with solo(place) as house:
-        bench = Bench(place / "work", house.home.path)
+    async with run_solo_node(place) as house:
+        bench = ExecWorkspace(place / "work", house.home.path)
         for number in (1, 2, 3):
             version = await run(bench, "a", f'printf "n\\n{number}\\n" > "$COMITY_OUTPUT_MADE"')
             if number > 1:

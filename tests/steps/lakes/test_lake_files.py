@@ -18,8 +18,15 @@ from comity.steps.lakes.delta import DeltaSnapshot
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.writing import LakeOutput
-from file_contents import holding
-from lake_clinic import Stored, asset_in, read, running_lake_clinic, visits, write
+from file_contents import find_paths_containing
+from lake_clinic import (
+    LakeTable,
+    build_visits_table,
+    make_unique_asset_name,
+    read_governed_ids,
+    run_lake_clinic,
+    write_governed_table,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -33,7 +40,7 @@ only = partial(pytest.mark.parametrize, "table_in", indirect=True)
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+    with run_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
         yield member
 
 
@@ -41,11 +48,11 @@ def node(tmp_path_factory):
 def table_in(request, tmp_path, monkeypatch):
     monkeypatch.setenv("PYICEBERG_CATALOG__CLINIC__URI", f"sqlite:///{tmp_path}/catalog.db")
     monkeypatch.setattr(pyiceberg.catalog, "_ENV_CONFIG", pyiceberg.catalog.Config())
-    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+    return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
 def blank(*ids):
-    return visits(*ids).set_column(1, "email", pa.nulls(len(ids), pa.string()))
+    return build_visits_table(*ids).set_column(1, "email", pa.nulls(len(ids), pa.string()))
 
 
 def words(stored):
@@ -59,7 +66,7 @@ def prune(node, stored, status=0):
 
 def refusal(node, stored):
     with pytest.raises(comity.WriteRefused, match="The current files of") as refused:
-        write(node, stored, None)
+        write_governed_table(node, stored, None)
     assert MARKER not in str(refused.to_json)
     return str(refused.to_json)
 
@@ -72,64 +79,73 @@ def refusal(node, stored):
 )
 def test_a_dropped_or_renamed_column_is_refused_until_the_advised_rewrite(node, table_in, rules, change):
     stored = table_in(rules)
-    stored.create(visits(1), MAPPING)
-    stored.alter("email", **change)
+    stored.create(build_visits_table(1), MAPPING)
+    stored.alter_column("email", **change)
     assert ["email"] in [
         finding["columns"] for finding in prune(node, stored, 1)["findings"] if finding["current"]
     ]
     problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
     assert "'email'" in problem
     stored.run(statement)
-    rows = visits(2).rename_columns({"email": "contact"}) if "to" in change else visits(2)
-    write(node, stored, rows)
+    rows = (
+        build_visits_table(2).rename_columns({"email": "contact"})
+        if "to" in change
+        else build_visits_table(2)
+    )
+    write_governed_table(node, stored, rows)
     prune(node, stored)
-    assert (holding(stored.path, MARKER), read(node, stored)) == ([], [1, 2])
+    assert (find_paths_containing(stored.path, MARKER), read_governed_ids(node, stored)) == ([], [1, 2])
 
 
 @pytest.mark.parametrize(("rules", "to"), [("classed", ""), ("withheld", "ward")])
 def test_a_harmless_column_may_be_dropped_or_renamed(node, table_in, rules, to):
     stored = table_in(rules)
     stored.create(blank(1).rename_columns({"ward": "care-unit"}), MAPPING)
-    stored.alter("care-unit", to)
-    assert write(node, stored, visits(2) if to else visits(2).drop_columns("ward")).rows == 2
+    stored.alter_column("care-unit", to)
+    assert (
+        write_governed_table(
+            node, stored, build_visits_table(2) if to else build_visits_table(2).drop_columns("ward")
+        ).rows
+        == 2
+    )
 
 
 def test_a_dropped_column_needs_its_pseudonyms_and_may_have_no_fields(node, table_in):
     stored = table_in("own/several")
-    stored.create(visits(10, 20).drop_columns("born"), MAPPING)
-    stored.alter("email", anew=True)
+    stored.create(build_visits_table(10, 20).drop_columns("born"), MAPPING)
+    stored.alter_column("email", anew=True)
     assert "that have not been replaced" in refusal(node, stored)
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "person": [{"email": MARKER}]}), MAPPING)
-    stored.alter("person")
+    stored.alter_column("person")
     assert "contains nested fields" in refusal(node, stored)
 
 
 @pytest.mark.parametrize(("rules", "why"), [("withheld", "'email'"), ("own/flagged", "without_flagged")])
 def test_rows_that_are_only_marked_as_deleted_count(node, table_in, rules, why):
     stored = table_in(rules)
-    stored.create(pa.concat_tables([visits(1, flagged=1), blank(2)]).combine_chunks(), VECTORS)
-    stored.hide_first_row()
+    stored.create(pa.concat_tables([build_visits_table(1, flagged=1), blank(2)]).combine_chunks(), VECTORS)
+    stored.soft_delete_first_row()
     problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
     assert why in problem
     assert any(finding["remedy"].endswith(statement) for finding in prune(node, stored, 1)["findings"])
     stored.run(statement)
-    write(node, stored, visits(3, 4))
-    stored.hide_first_row()
-    assert write(node, stored, visits(5)).rows == 3
+    write_governed_table(node, stored, build_visits_table(3, 4))
+    stored.soft_delete_first_row()
+    assert write_governed_table(node, stored, build_visits_table(5)).rows == 3
 
 
 @only(["delta"])
 def test_an_overwrite_by_a_deletion_vector_gets_no_record(node, table_in):
     stored = table_in("withheld")
-    stored.create(visits(1), VECTORS)
+    stored.create(build_visits_table(1), VECTORS)
     with pytest.raises(comity.WriteRefused, match="hidden by a deletion vector"):
-        write(
+        write_governed_table(
             node,
             stored,
-            visits(2),
+            build_visits_table(2),
             write_mode="overwrite",
-            save=lambda rows: (stored.hide_first_row(), stored.write(rows)),
+            save=lambda rows: (stored.soft_delete_first_row(), stored.write(rows)),
         )
 
 
@@ -138,18 +154,20 @@ def test_old_files_are_checked_again_if_the_write_renames_a_column(node, table_i
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "contact": [MARKER]}), MAPPING)
     with pytest.raises(comity.WriteRefused, match="'email'"):
-        write(node, stored, visits(), save=lambda _: stored.alter("contact", "email"))
+        write_governed_table(
+            node, stored, build_visits_table(), save=lambda _: stored.alter_column("contact", "email")
+        )
 
 
 @only(["iceberg"])
 def test_delete_files_and_paths_count(node, table_in):
     stored = table_in("withheld")
     stored.write(blank(1, 2))
-    stored.hide_first_row(MARKER)
+    stored.soft_delete_first_row(MARKER)
     assert "'email'" in refusal(node, stored)
 
     stored = table_in("withheld")
-    stored.write(visits())
+    stored.write(build_visits_table())
     (folder := stored.path / f"email={MARKER}").mkdir()
     pq.write_table(blank(1), folder / "rows.parquet")
     stored.load().add_files([f"file://{folder}/rows.parquet"], check_duplicate_files=False)
@@ -160,49 +178,49 @@ def test_delete_files_and_paths_count(node, table_in):
 @only(["iceberg"])
 def test_a_record_of_an_earlier_release_does_not_vouch_for_the_files(node, table_in, monkeypatch):
     stored, listed = table_in("withheld"), table_in("own/hidden")
-    stored.write(visits(1))
-    stored.alter("email")
+    stored.write(build_visits_table(1))
+    stored.alter_column("email")
     with monkeypatch.context() as earlier:
         for method in ("_require_files", "_files_met"):
             earlier.setattr(LakeOutput, method, lambda *_: "")
-        write(node, stored, visits(2))
-        write(node, listed, visits(1))
+        write_governed_table(node, stored, build_visits_table(2))
+        write_governed_table(node, listed, build_visits_table(1))
     assert "'email'" in refusal(node, stored)
-    assert write(node, listed, visits(3)).rows == 2
+    assert write_governed_table(node, listed, build_visits_table(3)).rows == 2
 
 
 def test_a_pinned_version_is_read_as_pinned_or_refused(node, table_in):
     stored = table_in("own/plain")
-    write(node, stored, visits(1))
-    pinned = Stored(stored.format, stored.folder, stored.asset)
+    write_governed_table(node, stored, build_visits_table(1))
+    pinned = LakeTable(stored.format, stored.folder, stored.asset)
     if stored.format == "delta":
         pinned.load = partial(deltalake.DeltaTable, stored.path, version=0)
     else:
         pinned.load = partial(StaticTable.from_metadata, stored.load().metadata_location)
-    stored.write(visits(2))
-    assert read(node, pinned) == [1]
-    write(node, stored, visits(3))
+    stored.write(build_visits_table(2))
+    assert read_governed_ids(node, pinned) == [1]
+    write_governed_table(node, stored, build_visits_table(3))
     with pytest.raises(comity.ReadRefused, match="pinned to an earlier version"):
-        read(node, pinned)
+        read_governed_ids(node, pinned)
 
 
 def test_a_partition_without_any_new_row_gets_no_record(node, table_in):
     stored = table_in("withheld")
     options = {"partition_column": "ward", "save": partial(stored.write, partition_by="ward")}
-    for key, rows in (("B", visits(1)), ("A", visits(2, ward="C"))):
+    for key, rows in (("B", build_visits_table(1)), ("A", build_visits_table(2, ward="C"))):
         with pytest.raises(
             comity.WriteRefused, match="1 row outside this run's partitions, based on the values of 'ward'"
         ):
-            write(node, stored, rows, partition=key, **options)
-    assert write(node, stored, visits(), partition="B", **options).rows == 0
+            write_governed_table(node, stored, rows, partition=key, **options)
+    assert write_governed_table(node, stored, build_visits_table(), partition="B", **options).rows == 0
 
 
 @only(["delta"])
 def test_a_partition_does_not_cut_a_group(node, table_in):
     stored = table_in("own/several")
-    stored.write(visits(), partition_by="id")
+    stored.write(build_visits_table(), partition_by="id")
     with pytest.raises(comity.WriteRefused, match="min_group_rows"):
-        write(node, stored, visits(1, 2), partition="1", partition_column="id")
+        write_governed_table(node, stored, build_visits_table(1, 2), partition="1", partition_column="id")
 
 
 # The command
@@ -210,7 +228,7 @@ def test_a_partition_does_not_cut_a_group(node, table_in):
 
 def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
     stored = table_in("withheld")
-    stored.create(visits(1), "enableChangeDataFeed")
+    stored.create(build_visits_table(1), "enableChangeDataFeed")
     if stored.format == "iceberg":
         table = stored.load()
         table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "first").commit()
@@ -218,11 +236,11 @@ def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
         stored.load().create_checkpoint()
     stored.write(blank(2))
     stored.load().delete("email = 'patient1@mail.example'")
-    write(node, stored, visits(), save=lambda _: None)
-    before = holding(stored.path, MARKER)
+    write_governed_table(node, stored, build_visits_table(), save=lambda _: None)
+    before = find_paths_containing(stored.path, MARKER)
     assert any(name.endswith((".avro", ".json")) for name in before)
     assert "add --yes" in node.says(*words(stored))
-    assert holding(stored.path, MARKER) == before
+    assert find_paths_containing(stored.path, MARKER) == before
 
     announced, answer = node.comity(*words(stored)), prune(node, stored)
     assert announced["files"] == answer["files"]
@@ -233,44 +251,47 @@ def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
         [],
     )
     assert answer["tags"] == ["first"] * (stored.format == "iceberg")
-    assert (holding(stored.path, MARKER), read(node, stored)) == ([], [2])
+    assert (find_paths_containing(stored.path, MARKER), read_governed_ids(node, stored)) == ([], [2])
     assert not prune(node, stored)["removed"]
-    assert write(node, stored, visits(3)).rows == 2
+    assert write_governed_table(node, stored, build_visits_table(3)).rows == 2
 
 
 @only(["delta"])
 def test_pruning_removes_the_values_of_partitions_and_keeps_the_retention(node, table_in):
     stored, retention = table_in("withheld"), {"delta.deletedFileRetentionDuration": "interval 9 days"}
-    stored.write(visits(1), partition_by="email", configuration=retention)
+    stored.write(build_visits_table(1), partition_by="email", configuration=retention)
     stored.write(blank(2), "overwrite")
     assert MARKER not in str(prune(node, stored))
-    assert (holding(stored.path, MARKER), stored.load().metadata().configuration) == ([], retention)
+    assert (find_paths_containing(stored.path, MARKER), stored.load().metadata().configuration) == (
+        [],
+        retention,
+    )
 
 
 def test_current_files_are_named_and_not_rewritten(node, table_in):
     stored = table_in("classed")
-    stored.write(visits(1))
+    stored.write(build_visits_table(1))
     stored.write(blank(2))
-    files = {file: file.read_bytes() for file in stored.files()}
+    files = {file: file.read_bytes() for file in stored.list_data_files()}
     findings = prune(node, stored, 1)["findings"]
-    assert sorted(finding["file"] for finding in findings) == holding(stored.path, MARKER)
+    assert sorted(finding["file"] for finding in findings) == find_paths_containing(stored.path, MARKER)
     assert files == {file: file.read_bytes() for file in files}
     (statement,) = (finding["remedy"] for finding in findings if finding["current"])
     assert statement in node.says(*words(stored), status=1)
     stored.run(statement)
     prune(node, stored)
-    assert (holding(stored.path, MARKER), stored.column("id")) == ([], [1, 2])
+    assert (find_paths_containing(stored.path, MARKER), stored.read_sorted_column("id")) == ([], [1, 2])
 
 
 def test_pruning_spares_links_nested_tables_and_uncommitted_files(node, table_in, tmp_path):
     stored = table_in("withheld")
-    stored.write(visits(1))
-    (first,) = stored.files()
+    stored.write(build_visits_table(1))
+    (first,) = stored.list_data_files()
     stored.write(blank(2), "overwrite")
     (tmp_path / "outside").mkdir()
     first.symlink_to(first.rename(tmp_path / "outside/rows.parquet"))
     (stored.path / "ward=A").symlink_to(tmp_path / "outside")
-    deltalake.write_deltalake(stored.path / "ward=B", visits(1))
+    deltalake.write_deltalake(stored.path / "ward=B", build_visits_table(1))
     (stored.path / "backup").mkdir()
     for name in ("abandoned", "backup/rows"):
         shutil.copy(first, stored.path / f"{name}.parquet")
@@ -283,29 +304,32 @@ def test_pruning_spares_links_nested_tables_and_uncommitted_files(node, table_in
         "backup/rows.parquet",
         "uncommitted.parquet",
     ]
-    assert (len(answer["not_searched"]), first.exists(), stored.column("id")) == (3, True, [2])
+    assert (len(answer["not_searched"]), first.exists(), stored.read_sorted_column("id")) == (3, True, [2])
 
 
 def test_pruning_spares_the_files_of_another_table(node, table_in):
     stored, clone = table_in("withheld"), table_in("own/plain")
-    stored.write(visits(1))
-    clone.write(visits())
-    (file,) = stored.files()
+    stored.write(build_visits_table(1))
+    clone.write(build_visits_table())
+    (file,) = stored.list_data_files()
     if stored.format == "iceberg":
         (task,) = stored.load().scan().plan_files()
         with clone.load().open_transaction() as change:
             change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
-        clone.commit({"add": stored.last("add") | {"path": f"file:{file}"}})
+        clone.commit_delta_actions({"add": stored.last("add") | {"path": f"file:{file}"}})
     stored.write(blank(2), "overwrite")
     (finding,) = prune(node, stored, 1)["findings"]
-    assert (clone.name in finding["remedy"], holding(stored.path, MARKER)) == (True, [finding["file"]])
+    assert (clone.name in finding["remedy"], find_paths_containing(stored.path, MARKER)) == (
+        True,
+        [finding["file"]],
+    )
 
 
 @only(["iceberg"])
 def test_pruning_spares_a_branch_and_finds_snapshots_that_have_expired(node, table_in):
     stored = table_in("withheld")
-    stored.write(visits(1))
+    stored.write(build_visits_table(1))
     first = stored.load().current_snapshot().snapshot_id
     stored.load().manage_snapshots().create_branch(first, "audit").commit()
     stored.write(blank(2), "overwrite")
@@ -314,36 +338,39 @@ def test_pruning_spares_a_branch_and_finds_snapshots_that_have_expired(node, tab
     stored.load().manage_snapshots().remove_branch("audit").commit()
     stored.load().maintenance.expire_snapshots().by_id(first).commit()
     prune(node, stored)
-    assert holding(stored.path, MARKER) == []
+    assert find_paths_containing(stored.path, MARKER) == []
 
 
 def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(node, table_in):
     stored = table_in("withheld")
-    write(node, stored, visits(1))
+    write_governed_table(node, stored, build_visits_table(1))
     is_delta = stored.format == "delta"
     history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
-    stored.write(stored.table(), "overwrite")
+    stored.write(stored.read_table(), "overwrite")
     with pytest.raises(comity.ConfigError, match="changed while the command was running"):
         history.prune_snapshots(print)
     assert "does not match the recorded version" in node.says(*words(stored), "--yes", status=1)
-    assert len(stored.files()) == 2
+    assert len(stored.list_data_files()) == 2
 
 
 @only(["delta"])
 def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in, monkeypatch):
     stored = table_in("classed")
     stored.write(blank(1))
-    shutil.copy(stored.files()[0], stored.path / "copy.parquet")
-    write(
+    shutil.copy(stored.list_data_files()[0], stored.path / "copy.parquet")
+    write_governed_table(
         node,
         stored,
-        visits(2),
+        build_visits_table(2),
         write_mode="overwrite",
         save=partial(stored.write, mode="overwrite"),
         classes={"ward": "identifier"},
     )
     monkeypatch.setattr(CommonOptions, "is_interactive", True)
-    assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.files())) == (True, 3)
+    assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.list_data_files())) == (
+        True,
+        3,
+    )
     assert [finding["columns"] for finding in prune(node, stored, 1)["findings"]] == [["ward"]]
 
 

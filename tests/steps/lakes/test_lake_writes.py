@@ -10,7 +10,14 @@ import pytest
 from pyiceberg.transforms import DayTransform, IdentityTransform
 
 import comity
-from lake_clinic import Stored, asset_in, read, running_lake_clinic, visits, write
+from lake_clinic import (
+    LakeTable,
+    build_visits_table,
+    make_unique_asset_name,
+    read_governed_ids,
+    run_lake_clinic,
+    write_governed_table,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -24,13 +31,13 @@ only = partial(pytest.mark.parametrize, "table_in", indirect=True)
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+    with run_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
         yield member
 
 
 @pytest.fixture(params=["delta", "iceberg"])
 def table_in(request, tmp_path):
-    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+    return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
 def partitioned(stored, rows, column):
@@ -43,7 +50,7 @@ def partitioned(stored, rows, column):
 
 
 def seen(value):
-    return visits(1).append_column("seen", pa.array([value]))
+    return build_visits_table(1).append_column("seen", pa.array([value]))
 
 
 @pytest.mark.parametrize(
@@ -58,23 +65,23 @@ def seen(value):
 def test_the_key_of_a_period_or_a_time_finds_its_rows(node, table_in, value, key):
     stored, options = table_in("classed"), {"partition": key, "partition_column": "seen"}
     partitioned(stored, seen(value), "seen").write(seen(value.replace(year=2023)))
-    assert write(node, stored, seen(value), **options).rows == 1
-    assert read(node, stored, **options) == [1]
+    assert write_governed_table(node, stored, seen(value), **options).rows == 1
+    assert read_governed_ids(node, stored, **options) == [1]
 
 
 def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_in):
     stored = partitioned(table_in("classed"), seen(LOCAL), "seen")
     with pytest.raises(comity.WriteRefused, match="key 'week 3' is not compatible with column 'seen'"):
-        write(node, stored, None, partition="week 3", partition_column="seen")
+        write_governed_table(node, stored, None, partition="week 3", partition_column="seen")
     for rows in (seen(LOCAL), seen(LOCAL).to_pandas()):
         with pytest.raises(
             comity.WriteRefused, match=r"1 row outside this run's partitions, .* 'seen'\. Nothing was"
         ):
-            write(node, stored, rows, partition="2024-01-22", partition_column="seen")
+            write_governed_table(node, stored, rows, partition="2024-01-22", partition_column="seen")
     if stored.format == "iceberg":
         with pytest.raises(comity.WriteRefused, match="partition column 'day' is missing from the table"):
-            write(node, stored, None, partition="2024-01-21", partition_column="day")
-    assert not stored.files()
+            write_governed_table(node, stored, None, partition="2024-01-21", partition_column="day")
+    assert not stored.list_data_files()
 
 
 @pytest.mark.parametrize(
@@ -83,26 +90,29 @@ def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_
 def test_the_first_write_is_checked_too(node, table_in, key, why):
     stored = table_in("classed")
     with pytest.raises(comity.WriteRefused, match=why):
-        write(node, stored, visits(1), partition=key, partition_column="id")
+        write_governed_table(node, stored, build_visits_table(1), partition=key, partition_column="id")
     assert not stored.path.exists()
 
 
 @pytest.mark.parametrize("rules", ["own/several", "own/persons"])
 def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_in, rules):
     stored, options = (
-        partitioned(table_in(rules), visits(), "id"),
+        partitioned(table_in(rules), build_visits_table(), "id"),
         {"partition": "1", "partition_column": "id"},
     )
     with pytest.raises(comity.WriteRefused, match="min_group_rows"):
-        write(node, stored, visits(1, 2), **options)
-    assert not stored.files()
-    rows = visits(1, 2, 3).set_column(0, "id", pa.array([1, 1, 2]))
+        write_governed_table(node, stored, build_visits_table(1, 2), **options)
+    assert not stored.list_data_files()
+    rows = build_visits_table(1, 2, 3).set_column(0, "id", pa.array([1, 1, 2]))
     if rules == "own/persons":
         with pytest.raises(comity.WriteRefused, match="cannot check whether the existing rows"):
-            write(node, stored, rows, **options)
-        assert not stored.files()
+            write_governed_table(node, stored, rows, **options)
+        assert not stored.list_data_files()
         return
-    assert [write(node, stored, given, **options).rows for given in (rows, rows.slice(1))] == [2, 3]
+    assert [write_governed_table(node, stored, given, **options).rows for given in (rows, rows.slice(1))] == [
+        2,
+        3,
+    ]
 
 
 @only(["iceberg"])
@@ -118,20 +128,29 @@ def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_i
 )
 def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
     stored = table_in("own/plain")
-    stored.write(visits(1, 2))
+    stored.write(build_visits_table(1, 2))
     table = stored.load()
     table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "audit").commit()
     with pytest.raises(comity.WriteRefused, match="The table has no new files"):
-        write(node, stored, visits(3, 4, 5), save=partial(getattr(table, method), branch="audit"), **options)
+        write_governed_table(
+            node,
+            stored,
+            build_visits_table(3, 4, 5),
+            save=partial(getattr(table, method), branch="audit"),
+            **options,
+        )
 
 
 def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in):
     stored, other = table_in("own/plain"), table_in("own/plain")
-    write(node, stored, visits(1))
-    assert write(node, stored, visits(1), save=lambda _: None, merge_on=["id"]).rows == 1
+    write_governed_table(node, stored, build_visits_table(1))
+    assert (
+        write_governed_table(node, stored, build_visits_table(1), save=lambda _: None, merge_on=["id"]).rows
+        == 1
+    )
     with pytest.raises(comity.WriteRefused, match="The table has no new files"):
-        write(node, stored, visits(2), save=other.write)
-    assert write(node, stored, visits(2)).rows == 2
+        write_governed_table(node, stored, build_visits_table(2), save=other.write)
+    assert write_governed_table(node, stored, build_visits_table(2)).rows == 2
 
 
 LATE_IMPORT = """
@@ -167,5 +186,5 @@ def test_a_load_that_imports_the_library_is_called_before_the_write(node, table_
     stored.compact()
     assert "The table has no new files" in run(stored.asset, tmp_path / "elsewhere")
     # The last record of this asset is about another kind of store.
-    node.make(moved := asset_in("own/plain"))
+    node.make(moved := make_unique_asset_name("own/plain"))
     assert "Import deltalake or pyiceberg before the step" in run(moved, tmp_path / "elsewhere")

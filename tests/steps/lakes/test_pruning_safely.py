@@ -15,8 +15,14 @@ import pytest
 import comity
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.iceberg_history import IcebergHistory
-from lake_clinic import Stored, asset_in, running_lake_clinic, visits, write
-from s3_server import bucket, client, s3_process, set_versioning
+from lake_clinic import (
+    LakeTable,
+    build_visits_table,
+    make_unique_asset_name,
+    run_lake_clinic,
+    write_governed_table,
+)
+from s3_server import create_bucket, create_s3_client, run_s3_subprocess, set_versioning
 
 pytestmark = [
     pytest.mark.slow,
@@ -47,13 +53,13 @@ ALL_CLEAR = "No withheld data was found in those files."
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+    with run_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
         yield member
 
 
 @pytest.fixture(params=["delta", "iceberg"])
 def stored(request, tmp_path, monkeypatch):
-    table = Stored(request.param, tmp_path, asset_in("withheld"))
+    table = LakeTable(request.param, tmp_path, make_unique_asset_name("withheld"))
     describe_catalog(monkeypatch, table.properties)
     return table
 
@@ -72,14 +78,14 @@ def prune(node, stored, status=0):
 
 def partitioned(stored, rows, *columns):
     if stored.format == "iceberg":
-        with stored.catalog().create_table(f"lake.{stored.name}", rows.schema).update_spec() as spec:
+        with stored.open_catalog().create_table(f"lake.{stored.name}", rows.schema).update_spec() as spec:
             for column in columns:
                 spec.add_identity(column)
     stored.write(rows, partition_by=list(columns))
 
 
 def blank(*ids, **options):
-    return visits(*ids, **options).set_column(1, "email", pa.nulls(len(ids), pa.string()))
+    return build_visits_table(*ids, **options).set_column(1, "email", pa.nulls(len(ids), pa.string()))
 
 
 def contents(folder):
@@ -107,13 +113,17 @@ def test_every_current_row_stays_under_awkward_partition_values(stored, seed):
     stored.write(rows(100, wards), "overwrite")
     stored.write(rows(200, chance.sample(wards, 4)))
     stored.load().delete(f"id = {chance.randrange(200, 204)}")
-    current = stored.table().sort_by("id")
+    current = stored.read_table().sort_by("id")
     make_old(stored.path)
     is_delta = stored.format == "delta"
     history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
     history.prune_snapshots(lambda *_: None)
-    assert stored.table().sort_by("id") == current
-    assert len([file for file in stored.files() if "_delta_log" not in file.parts]) == len(current) == 15
+    assert stored.read_table().sort_by("id") == current
+    assert (
+        len([file for file in stored.list_data_files() if "_delta_log" not in file.parts])
+        == len(current)
+        == 15
+    )
 
 
 def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, stored, monkeypatch):
@@ -138,9 +148,9 @@ def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, sto
 
 
 def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
-    write(node, stored, visits(1))
-    write(node, stored, visits(2))
-    stored.files()[0].unlink()
+    write_governed_table(node, stored, build_visits_table(1))
+    write_governed_table(node, stored, build_visits_table(2))
+    stored.list_data_files()[0].unlink()
     before = contents(stored.path)
     assert "are missing:" in prune(node, stored, 2)
     assert contents(stored.path) == before
@@ -149,11 +159,11 @@ def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
 @pytest.mark.parametrize("stored", ["iceberg"], indirect=True)
 @pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
 def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, setting):
-    stored.write(visits())
+    stored.write(build_visits_table())
     stored.load().open_transaction().set_properties(
         {setting: f"file://{tmp_path}/other"}
     ).commit_transaction()
-    stored.write(visits(1))
+    stored.write(build_visits_table(1))
     assert "are outside its directory" in prune(node, stored, 2)
 
     stored.load().open_transaction().remove_properties(setting).commit_transaction()
@@ -165,7 +175,7 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
         assert file.name in answer.replace(" ", "")
         file.unlink()
     assert ALL_CLEAR in prune(node, stored)
-    assert (stored.column("id"), len(stored.files())) == ([3], 1)
+    assert (stored.read_sorted_column("id"), len(stored.list_data_files())) == ([3], 1)
 
     if setting == "write.data.path":
         stored.load().open_transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
@@ -174,17 +184,19 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
 def test_a_clone_keeps_a_file_that_it_spells_differently(node, stored, tmp_path):
-    clone = Stored("delta", tmp_path, asset_in("own/plain"))
+    clone = LakeTable("delta", tmp_path, make_unique_asset_name("own/plain"))
     partitioned(stored, blank(1, ward="Paris"), "ward")
     partitioned(clone, blank(), "ward")
-    (file,) = stored.files()
-    clone.commit({"add": stored.last("add") | {"path": f"file:{file}".replace("Paris", "paris")}})
+    (file,) = stored.list_data_files()
+    clone.commit_delta_actions(
+        {"add": stored.last("add") | {"path": f"file:{file}".replace("Paris", "paris")}}
+    )
     stored.write(blank(2), "overwrite")
     prune(node, stored)
     assert file.exists()
 
 
-class InBucket(Stored):
+class InBucket(LakeTable):
     address = ""
 
     @property
@@ -201,15 +213,15 @@ class InBucket(Stored):
 
 @pytest.mark.parametrize("form", ["delta", "iceberg"])
 def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypatch):
-    with s3_process(tmp_path) as server:
+    with run_s3_subprocess(tmp_path) as server:
         variables = {"ENDPOINT_URL": server["endpoint_url"], "REGION": "eu-west-1", "ALLOW_HTTP": "true"}
         variables |= {"ACCESS_KEY_ID": server["key"], "SECRET_ACCESS_KEY": server["secret"]}
         for name, value in (variables | {"EC2_METADATA_DISABLED": "true"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
-        stored = InBucket(form, tmp_path, asset_in("withheld"))
-        stored.address = bucket(server, "lake").address
+        stored = InBucket(form, tmp_path, make_unique_asset_name("withheld"))
+        stored.address = create_bucket(server, "lake").address
         describe_catalog(monkeypatch, stored.properties)
-        partitioned(stored, visits(1, ward="a b%/ö"), "ward")
+        partitioned(stored, build_visits_table(1, ward="a b%/ö"), "ward")
         stored.write(blank(2, ward="a b%/ö"), "overwrite")
         assert ALL_CLEAR in prune(node, stored)
 
@@ -220,11 +232,11 @@ def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypa
             ALL_CLEAR in answer,
             bool(re.search(r"Not scanned: \d+ noncurrent object version", answer)),
         ) == (False, True)
-        for version in client(server).call_s3("list_object_versions", Bucket="lake")["Versions"]:
+        for version in create_s3_client(server).call_s3("list_object_versions", Bucket="lake")["Versions"]:
             if not version["IsLatest"]:
                 named = {name: version[name] for name in ("Key", "VersionId")}
-                client(server).call_s3("delete_object", Bucket="lake", **named)
-        assert (ALL_CLEAR in prune(node, stored), stored.column("id")) == (True, [3])
+                create_s3_client(server).call_s3("delete_object", Bucket="lake", **named)
+        assert (ALL_CLEAR in prune(node, stored), stored.read_sorted_column("id")) == (True, [3])
 
         monkeypatch.setitem(sys.modules, "s3fs", None)
         assert "Not scanned: any noncurrent object versions" in prune(node, stored, 1)
@@ -235,7 +247,7 @@ def test_an_older_deltalake_is_refused_before_anything_changes(node, stored, mon
     monkeypatch.setattr(deltalake, "__version__", "1.6.6")
     for _ in ("without a table", "with a table"):
         with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.7'"):
-            write(node, stored, None)
-        stored.write(visits(1), "overwrite")
-    assert ("but 1.6.6 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
+            write_governed_table(node, stored, None)
+        stored.write(build_visits_table(1), "overwrite")
+    assert ("but 1.6.6 is installed" in prune(node, stored, 2), len(stored.list_data_files())) == (True, 2)
     assert '"deltalake>=1.7,' in Path(__file__).parents[3].joinpath("pyproject.toml").read_text()

@@ -14,7 +14,7 @@ from comity.protocol.pooling.aggregates import AggregateRow, Count, PooledQueryE
 from comity.steps.pooling.compiler import compile_pooled_query, format_site_sql
 from comity.steps.pooling.result_table import build_result_table, require_evaluable_expressions
 from comity.steps.tables.duckdb_types import quote_identifier
-from pooled_visits import VISITS, compiled
+from pooled_query_samples import VISITS, compile_visits_query
 
 GROUPS = """\
 ward; v.SEX; cost; bmi; date; died; "o""dd name"; age // 10 * 10; 10 * (age // 10); age // 5; floor(age/10)*10
@@ -138,7 +138,7 @@ def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql
 
 
 def test_the_plan_has_one_text_and_its_explanation_runs(database):
-    plan = compiled(
+    plan = compile_visits_query(
         "SELECT AGE//10*10, stddev(days), median(age), percentile_cont(.25) WITHIN GROUP (ORDER BY age)"
         " FROM visits WHERE 'male'==sex GROUP BY 1"
     ).plan
@@ -252,7 +252,7 @@ REFUSED = {
 @pytest.mark.parametrize("sql", REFUSED)
 def test_a_refusal_says_what_to_write(sql):
     with pytest.raises(PooledQueryError, match=re.escape(REFUSED[sql])):
-        require_evaluable_expressions(compiled(sql))
+        require_evaluable_expressions(compile_visits_query(sql))
 
 
 @pytest.mark.slow
@@ -261,7 +261,7 @@ def test_a_refusal_says_what_to_write(sql):
 )
 def test_operators_that_parsers_group_differently_need_brackets(test):
     with pytest.raises(PooledQueryError, match="Put parentheses"):
-        compiled(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
+        compile_visits_query(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
 
 
 def test_no_text_takes_long():
@@ -287,7 +287,7 @@ def test_no_text_takes_long():
     for text in texts:
         began = time.thread_time()
         with pytest.raises(PooledQueryError):
-            compiled(f"SELECT {text} FROM visits")
+            compile_visits_query(f"SELECT {text} FROM visits")
         assert time.thread_time() - began < 2, text[:40]
 
 
@@ -302,7 +302,7 @@ def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
             place, start = dice.randrange(len(words)), dice.randrange(len(other))
             words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
         with suppress(PooledQueryError):
-            plans.add(compiled(" ".join(words)).plan)
+            plans.add(compile_visits_query(" ".join(words)).plan)
     assert len(plans) > 25
     for plan in {part for whole in plans for part in (whole, *whole.parts)}:
         run_on_extremes(database, plan)

@@ -47,11 +47,11 @@ def offer(site, frame, *columns):
 
 def query_withheld(site, *names, where="", **options):
     """Query each mean separately, and return the names of those that are withheld."""
-    return [name for name in names if "/" not in site.ask(f"avg({name})", where, **options)[0]]
+    return [name for name in names if "/" not in site.query_cells(f"avg({name})", where, **options)[0]]
 
 
 def draft_as_0_5(site, sql):
-    entry = msgspec.msgpack.decode(site.draft(sql, let_go=True).entry, type=HistoryEntry)
+    entry = msgspec.msgpack.decode(site.draft_response(sql, let_go=True).entry, type=HistoryEntry)
     return replace(entry, layers=[replace(layer, summed=b"") for layer in entry.layers])
 
 
@@ -62,7 +62,7 @@ def release_as_0_5(site, name):
 
 def test_table_one_withholds_only_the_measure_that_completes_a_relation(site):
     offer(site, make_trial())
-    answer = site.answer("DESCRIBE SELECT before, after, change, pulse FROM t GROUP BY sex")
+    answer = site.respond_to_query("DESCRIBE SELECT before, after, change, pulse FROM t GROUP BY sex")
     released = [[isinstance(row.cells[1], Sum) for row in rows] for rows in answer.parts[1:]]
     assert released == [[True], [True] * 2] * 2 + [[False], [False] * 2] + [[True], [True] * 2]
     assert query_withheld(site, *TRIAL[::-1], where="n < 60") == ["change"]
@@ -73,7 +73,7 @@ def test_table_one_withholds_only_the_measure_that_completes_a_relation(site):
 def test_relation_applies_across_queries_and_restarts(site, first):
     *others, last = TRIAL[first:] + TRIAL[:first]
     offer(site, make_trial())
-    site.ask(f"count({last})")
+    site.query_cells(f"count({last})")
     assert query_withheld(site, *others) == []
     for _ in range(2):
         assert query_withheld(site, last, *others) == [last]
@@ -135,8 +135,8 @@ def test_correction_is_not_revealed_through_a_related_measure(site, released):
 def test_concurrent_drafts_cannot_complete_a_relation(site):
     offer(site, make_trial())
     for name in ("change", "pulse"):
-        site.memory.save_draft(name, site.draft(f"SELECT avg({name}) FROM t").entry)
-    site.ask("avg(before), avg(after)")
+        site.memory.save_draft(name, site.draft_response(f"SELECT avg({name}) FROM t").entry)
+    site.query_cells("avg(before), avg(after)")
     assert (site.memory.commit_draft("change"), site.memory.commit_draft("pulse")) == (False, True)
 
 
@@ -168,38 +168,38 @@ CODE = Column("code", "integer", key=True, measure=True)
 @pytest.mark.parametrize("counts", [(50, 3, 50), (30, 3, 30, 4, 30, 20), (*[10] * 12, 2)])
 def test_withholds_the_mean_of_a_category_with_a_rare_code(site, counts):
     offer(site, make_codes(*counts), CODE)
-    assert site.ask("stddev(code)") == ["values", "values"]
+    assert site.query_cells("stddev(code)") == ["values", "values"]
 
 
 @pytest.mark.parametrize("column", [CODE, replace(CODE, key=False)], ids=["key", "measure"])
 def test_difference_of_two_variances_does_not_count_a_code(site, column):
     offer(site, pd.DataFrame({"code": [0, 1, 2] * 20 + [0, 2] * 20 + [1]}), column)
-    assert "/" in site.ask("stddev(code)")[1]
-    assert "/" not in site.ask("stddev(code)", "n < 60")[1]
+    assert "/" in site.query_cells("stddev(code)")[1]
+    assert "/" not in site.query_cells("stddev(code)", "n < 60")[1]
 
 
 def test_mean_of_codes_is_remembered_as_their_counts(site):
     offer(site, pd.DataFrame({"code": [0, 1, 2] * 20 + [0, 2] * 20 + [1]}), CODE)
-    assert site.ask("avg(code)") == ["101/101"]
-    assert site.ask("count(*)", "n < 60 AND code = 1") == ["17 to 20"]
+    assert site.query_cells("avg(code)") == ["101/101"]
+    assert site.query_cells("count(*)", "n < 60 AND code = 1") == ["17 to 20"]
 
 
 def test_measure_with_a_rare_value_keeps_its_mean_but_not_its_sd(site):
     offer(site, make_codes(30, 3, 30, 30), replace(CODE, key=False))
-    assert site.ask("stddev(code)") == ["153/93", "values"]
+    assert site.query_cells("stddev(code)") == ["153/93", "values"]
 
 
 def test_recoded_key_is_a_category(site):
     arms = make_codes(30, 3, 30, 30).code
     offer(site, pd.DataFrame({"arm": arms.astype(str), "dose": arms**2 / 2}), Column("arm", "text", key=True))
-    assert site.ask("avg(dose)") == ["values"]
+    assert site.query_cells("avg(dose)") == ["values"]
 
 
 @pytest.mark.parametrize(("rare", "expected"), [(3, "40 to 45"), (9, "42")])
 def test_counts_do_not_solve_a_mean_released_by_0_5(site, rare, expected):
     offer(site, make_codes(42, rare, 30, 20), CODE)
     release_as_0_5(site, "code")
-    assert site.ask("count(*)", by="code")[0] == expected
+    assert site.query_cells("count(*)", by="code")[0] == expected
 
 
 def test_offer_warns_about_rare_values_and_related_columns(site):

@@ -16,7 +16,14 @@ import pytest
 
 from comity.protocol.pooling.aggregates import Count, SiteResponse, Sum
 from pooling_sites import open_site
-from study_patients import CATEGORIES, PATIENTS, THIN_SEX, Category, made_up_patients, random_question
+from synthetic_patients import (
+    CATEGORIES,
+    PATIENTS,
+    SEX_WITH_SMALL_GROUPS,
+    CategoryDistribution,
+    generate_patients,
+    generate_random_query,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -46,17 +53,21 @@ def large_figures(database: Any, answer: SiteResponse) -> Iterator[tuple[Any, st
 
 
 def fates(
-    folder: Path, seed: int, patients: int, questions: Sequence[str], sex: Category = CATEGORIES["sex"]
+    folder: Path,
+    seed: int,
+    patients: int,
+    questions: Sequence[str],
+    sex: CategoryDistribution = CATEGORIES["sex"],
 ) -> dict[Any, str]:
     """Each figure that is large at all sites, and a cause if some site does not give it exactly."""
     causes = defaultdict[Any, dict[int, str]](dict)
     for place in range(SITES):
-        table = made_up_patients(SITES * seed + place, patients, sex)
+        table = generate_patients(SITES * seed + place, patients, sex)
         with open_site(folder / str(place)) as site, duckdb.connect(config={"threads": 1}) as database:
             site.offer(table, PATIENTS)
             database.register("t", table)
             for turn, sql in enumerate(questions):
-                answer = site.answer(sql)
+                answer = site.respond_to_query(sql)
                 for part in (answer, *map(answer.get_part_response, range(len(answer.parts)))):
                     for figure, cause in large_figures(database, part):
                         causes[*figure, turn][place] = cause
@@ -86,7 +97,7 @@ def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
     tmp_path: Path, patients: int, seed: int
 ) -> None:
     """All patients less the women and the men would be a few patients."""
-    causes = fates(tmp_path, seed, patients, [TABLE_ONE], THIN_SEX)
+    causes = fates(tmp_path, seed, patients, [TABLE_ONE], SEX_WITH_SMALL_GROUPS)
     assert (
         len({group for (figure, _, _, group, _), cause in causes.items() if cause if figure.kind == "sum"})
         <= 1
@@ -99,4 +110,6 @@ def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
 def test_some_figures_of_random_questions_are_exact(tmp_path: Path, patients: int, seed: int) -> None:
     """The share has no goal."""
     chance = random.Random(seed)
-    assert exact_share(fates(tmp_path, seed, patients, [random_question(chance) for _ in range(100)])) > 0
+    assert (
+        exact_share(fates(tmp_path, seed, patients, [generate_random_query(chance) for _ in range(100)])) > 0
+    )

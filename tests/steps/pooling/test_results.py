@@ -21,16 +21,16 @@ from comity.protocol.pooling.display_tables import build_display_table
 from comity.protocol.pooling.merging import compute_quantile_bounds, pool_responses
 from comity.protocol.pooling.response_validation import decode_site_response
 from comity.steps.pooling.result_table import build_result_table, write_result
-from pooled_visits import VISITS, answers, compiled
+from pooled_query_samples import VISITS, build_site_responses, compile_visits_query
 
 
 def by_ward(items, rest=""):
-    return compiled(f"SELECT ward, {items} FROM visits GROUP BY ward {rest}")
+    return compile_visits_query(f"SELECT ward, {items} FROM visits GROUP BY ward {rest}")
 
 
 def result_of(items, *sites, rest="", **options):
     question = by_ward(items, rest)
-    return build_result_table(question, answers(question, *sites), **options)
+    return build_result_table(question, build_site_responses(question, *sites), **options)
 
 
 def test_small_groups_and_missing_sites_make_ranges():
@@ -55,7 +55,9 @@ def test_small_groups_and_missing_sites_make_ranges():
     )
     assert "No response was received from z" in partial.notes[0]
     each_row = msgspec.structs.replace(VISITS, person=None)
-    assert pool_responses(each_row, answers(by_ward(items), *sites)).rows[0].cells[1].high == "48"
+    assert (
+        pool_responses(each_row, build_site_responses(by_ward(items), *sites)).rows[0].cells[1].high == "48"
+    )
 
 
 def test_one_sites_sum_is_not_divided_by_the_count_of_two():
@@ -93,7 +95,7 @@ def test_a_share_takes_its_total_from_the_sites():
     question = by_ward(
         "round(100.0 * count(*) / sum(count(*)) OVER (), 1) share, sum(count(*)) OVER () total"
     )
-    given = answers(question, {"x": [30], "y": [18]}, {"x": [47]})
+    given = build_site_responses(question, {"x": [30], "y": [18]}, {"x": [47]})
     whole = {
         name: replace(answer, parts=((AggregateRow((), (Count("50", "50"),)),),))
         for name, answer in given.items()
@@ -135,7 +137,9 @@ def test_the_intervals_of_a_histogram_hold_their_true_counts():
     for _ in range(15):
         sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
         ends = [sorted(dice.sample(range(4), dice.randint(3, 4))) for _ in sites]
-        given = answers(question, *({"x": [rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True)))
+        given = build_site_responses(
+            question, *({"x": [rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True))
+        )
         rows = build_result_table(question, given, by_site=True).table.to_pylist()
         assert len(rows) == 3 * (len({*ends[0]} & {*ends[1]}) + 1)
         for row, ages in zip(rows, cycle([sites[0] + sites[1], *sites]), strict=False):
@@ -157,7 +161,9 @@ def test_the_intervals_of_a_histogram_hold_their_true_counts():
 @pytest.mark.parametrize("cause", ["rounded", "threshold"])
 def test_rounded_bins_get_no_note_and_no_middle_run_looks_exact(cause):
     site = {"x": [rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
-    table = build_display_table(VISITS, pool_responses(VISITS, answers(by_ward("median(age)"), site)))
+    table = build_display_table(
+        VISITS, pool_responses(VISITS, build_site_responses(by_ward("median(age)"), site))
+    )
     assert [cell.text for cell in table.rows[0][1:]] == [
         "40",
         "below 40: 5 to 9; from 40 to below 41: 26 to 34; from 41: 5 to 9",
@@ -190,7 +196,7 @@ def test_having_keeps_a_row_that_a_range_leaves_open(having, rows, is_open):
 
 
 def test_pooled_bytes_depend_on_no_order_and_no_context():
-    given = answers(
+    given = build_site_responses(
         by_ward("var_samp(bmi)"),
         {"x": [Sum("5e9", "5"), Sum("4.0", "5")]},
         {"x": [Sum("6000000006", "6"), Sum("5", "6")]},
@@ -225,7 +231,7 @@ def test_the_range_of_a_quantile_holds_it_however_sites_join_bins():
         share = Fraction(dice.randint(1, 9), 10)
         low, high = compute_quantile_bounds(
             VISITS.find_column("age"),
-            pool_responses(VISITS, answers(question, *sites)).rows[0].cells[0],
+            pool_responses(VISITS, build_site_responses(question, *sites)).rows[0].cells[0],
             share,
         )
         place = share * (len(ages) - 1)
@@ -238,7 +244,7 @@ SITE = {"x\x1b": [Count("20", "23", "earlier"), Sum("50", "20"), Sum("76", "20")
 
 
 def test_an_officer_sees_all_of_an_answer():
-    table = build_display_table(VISITS, pool_responses(VISITS, answers(by_ward(ITEMS), SITE)))
+    table = build_display_table(VISITS, pool_responses(VISITS, build_site_responses(by_ward(ITEMS), SITE)))
     assert dict(zip(table.headings, (cell.text for cell in table.rows[0]), strict=True)) == {
         "ward": "x_x001B_",
         "rows": "20 to 23",
@@ -275,7 +281,7 @@ def test_an_officer_sees_all_of_an_answer():
     ],
 )
 def test_an_inconsistent_answer_is_refused(true, false):
-    honest = answers(by_ward(ITEMS), SITE)["a"]
+    honest = build_site_responses(by_ward(ITEMS), SITE)["a"]
     data = msgspec.json.encode(honest)
     assert decode_site_response(data) == honest
     with pytest.raises(DecodeError):
@@ -302,11 +308,11 @@ def test_files_have_distinct_names_and_no_formulas(tmp_path):
 def test_the_compiler_needs_no_duckdb_and_a_result_no_pandas():
     program = f"""
 import sys; sys.path[:0] = {sys.path!r}
-from pooled_visits import answers, compiled
-question = compiled("SELECT date, count(*) FROM visits GROUP BY 1")
+from pooled_query_samples import build_site_responses, compile_visits_query
+question = compile_visits_query("SELECT date, count(*) FROM visits GROUP BY 1")
 assert not {{"duckdb", "pyarrow"}} & sys.modules.keys()
 from comity.steps.pooling.result_table import build_result_table
-build_result_table(question, answers(question, {{"2024-01-01": [5]}}))
+build_result_table(question, build_site_responses(question, {{"2024-01-01": [5]}}))
 assert "pandas" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -16,7 +16,7 @@ from comity.steps.pooling import response_history
 from comity.steps.pooling.column_conversion import read_offered_file
 from comity.steps.pooling.response_history import DRAFT_RETENTION_S, ResponseHistory
 from comity.steps.tables.pandas_types import pa, pc
-from pooling_sites import KEY, Site, made_up_visits, open_site
+from pooling_sites import KEY, Site, generate_visits, open_site
 
 TERMS = TableTerms(
     least_group=5,
@@ -52,26 +52,30 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
-    assert site.ask(ROWS) == ["104"]
-    assert [site.ask(ROWS, f"n < {end}")[0] for end in range(99, 105)] == ["99", *["100 to 103"] * 4, "104"]
-    assert site.ask(PERSONS, "n < 103") == ["100 to 103"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
-    assert site.ask("sum(x)", "n < 103") == site.ask("median(x)", "n < 103") == ["remainder"]
-    assert site.ask(ROWS, "n < 103", let_go=True) == ["103"]
-    assert site.ask(ROWS, "n < 4", let_go=True) == []
+    assert site.query_cells(ROWS) == ["104"]
+    assert [site.query_cells(ROWS, f"n < {end}")[0] for end in range(99, 105)] == [
+        "99",
+        *["100 to 103"] * 4,
+        "104",
+    ]
+    assert site.query_cells(PERSONS, "n < 103") == ["100 to 103"]
+    assert site.query_cells(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
+    assert site.query_cells("sum(x)", "n < 103") == site.query_cells("median(x)", "n < 103") == ["remainder"]
+    assert site.query_cells(ROWS, "n < 103", let_go=True) == ["103"]
+    assert site.query_cells(ROWS, "n < 4", let_go=True) == []
 
 
 def test_totals_of_different_groupings_are_compared(site: Site) -> None:
-    assert site.ask(ROWS, by="ward") == ["35", "35", "34"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
-    assert site.ask(ROWS, "n < 103 AND sex = 'male'") == ["48 to 51"]
+    assert site.query_cells(ROWS, by="ward") == ["35", "35", "34"]
+    assert site.query_cells(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
+    assert site.query_cells(ROWS, "n < 103 AND sex = 'male'") == ["48 to 51"]
 
 
 @pytest.mark.parametrize("figure", [ROWS, PERSONS])
 @pytest.mark.parametrize("rare", [1, 4])
 def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, rare: int) -> None:
     site.offer(people(62, ward=[0] * 30 + [1] * 21 + [2] * (11 - rare) + [3] * rare), TERMS)
-    assert site.ask(figure, by="ward") == ["30", "21", "7 to 10"]
+    assert site.query_cells(figure, by="ward") == ["30", "21", "7 to 10"]
 
 
 def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
@@ -79,44 +83,52 @@ def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
 
 
 def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
-    site.ask(ROWS)
-    assert site.ask(ROWS, "n > 0 AND sex = 'female'") == ["51"]
-    assert site.ask(ROWS, by="sex") == site.ask(ROWS, by="sex") == ["52 to 55", "50 to 55"]
+    site.query_cells(ROWS)
+    assert site.query_cells(ROWS, "n > 0 AND sex = 'female'") == ["51"]
+    assert site.query_cells(ROWS, by="sex") == site.query_cells(ROWS, by="sex") == ["52 to 55", "50 to 55"]
 
 
 @pytest.mark.slow
 def test_a_range_never_states_one_number(site: Site) -> None:
-    assert site.ask(ROWS, "n < 6") + site.ask(ROWS, "n < 5") == ["6", "5 to 6"]
+    assert site.query_cells(ROWS, "n < 6") + site.query_cells(ROWS, "n < 5") == ["6", "5 to 6"]
 
 
 @pytest.mark.slow
 def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
     site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
-    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["5 to 103", "104"]
+    assert site.query_cells(ROWS, "n < 60") + site.query_cells(ROWS) == ["5 to 103", "104"]
 
 
 def test_rows_and_persons_are_figures_of_different_kinds(site: Site) -> None:
     site.offer(people(id=[n % 102 for n in range(104)]), TERMS)
-    assert site.ask(f"{ROWS}, {PERSONS}") == ["104", "102"]
+    assert site.query_cells(f"{ROWS}, {PERSONS}") == ["104", "102"]
 
 
 def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
     site.offer(people(103, id=[n // 2 for n in range(103)]), TERMS)
-    assert site.draft(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
-    assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "50 to 55"]
+    assert site.draft_response(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
+    assert site.query_cells(PERSONS, "sex = 'female'") + site.query_cells(PERSONS, "sex = 'male'") == [
+        "52",
+        "50 to 55",
+    ]
 
 
 def test_missing_ids_are_not_persons(site: Site) -> None:
     site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
     assert (site.table.rows, site.table.persons) == (104, 100)
-    assert site.ask(ROWS, "n < 8") == []
-    assert site.ask(ROWS) + site.ask(ROWS, "n >= 8") == ["104", "5 to 103"]
+    assert site.query_cells(ROWS, "n < 8") == []
+    assert site.query_cells(ROWS) + site.query_cells(ROWS, "n >= 8") == ["104", "5 to 103"]
 
 
 @pytest.mark.slow
 def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> None:
     site.offer(people(x=[None, *range(103)], ward=[*range(103), None]), TERMS)
-    assert site.ask(f"{ROWS}, count(ward), count(x), sum(x)") == ["104", "100 to 103", "103", "5253/103"]
+    assert site.query_cells(f"{ROWS}, count(ward), count(x), sum(x)") == [
+        "104",
+        "100 to 103",
+        "103",
+        "5253/103",
+    ]
 
 
 @pytest.mark.mostly_slow(6)
@@ -133,13 +145,13 @@ def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> 
 )
 def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], withheld: int) -> None:
     site.offer(people(len(values), x=values), TERMS)
-    assert site.ask("var_pop(x)").count("threshold" if None in values else "values") == withheld
+    assert site.query_cells("var_pop(x)").count("threshold" if None in values else "values") == withheld
 
 
 @pytest.mark.slow
 def test_a_person_dominates_with_all_rows(site: Site) -> None:
     site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
-    assert site.ask("sum(x)") == ["values"]
+    assert site.query_cells("sum(x)") == ["values"]
 
 
 def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
@@ -147,43 +159,45 @@ def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
         people(n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]),
         TERMS,
     )
-    assert site.ask("sum(n)", "n IN (40, 99)") == ["values"]
-    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "remainder"]
+    assert site.query_cells("sum(n)", "n IN (40, 99)") == ["values"]
+    assert site.query_cells("sum(x)") + site.query_cells("sum(x)", "n < 160") == ["12/104", "remainder"]
 
 
 @pytest.mark.slow
 def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
     site.offer(people(9, x=[2**63 - 1 - n for n in range(9)]), TERMS)
-    assert site.ask("var_pop(x)") == [f"{9 * (2**63 - 5)}/9", "60/9"]
+    assert site.query_cells("var_pop(x)") == [f"{9 * (2**63 - 5)}/9", "60/9"]
 
 
 @pytest.mark.slow
 def test_bins_show_no_extreme_value(site: Site) -> None:
     for extreme in (11, 18):
         site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
-        assert site.ask("median(x)", let_go=True) == ["5:15 to 19 6:15 7:15 8:15 9:15 10:10 19:15 to 19"]
+        assert site.query_cells("median(x)", let_go=True) == [
+            "5:15 to 19 6:15 7:15 8:15 9:15 10:10 19:15 to 19"
+        ]
 
 
 def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
-    assert site.answer("SELECT count(*) FROM t WHERE n < 0").no_others is False
+    assert site.respond_to_query("SELECT count(*) FROM t WHERE n < 0").no_others is False
     site.offer(people(x=[None] * 104), replace(TERMS, zeros=True))
-    assert [site.answer(f"SELECT count(*) FROM t WHERE n < {end}").no_others for end in (0, 1)] == [
+    assert [site.respond_to_query(f"SELECT count(*) FROM t WHERE n < {end}").no_others for end in (0, 1)] == [
         True,
         False,
     ]
-    assert site.ask("count(x), sum(x), median(x)") == ["0", "0/0", "19:0"]
+    assert site.query_cells("count(x), sum(x), median(x)") == ["0", "0/0", "19:0"]
     site.offer(people().slice(0, 0), TERMS)
-    assert site.ask("count(*), sum(x)", "n > 0", "sex") == []
+    assert site.query_cells("count(*), sum(x)", "n > 0", "sex") == []
 
 
 @pytest.mark.slow
 def test_an_answer_has_bounds(site: Site) -> None:
     site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
     with pytest.raises(PooledQueryError, match="10,000 groups"):
-        site.ask(ROWS, by="ward")
+        site.query_cells(ROWS, by="ward")
     with pytest.raises(PooledQueryError, match="bytes"):
-        site.ask("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
-    assert site.draft("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
+        site.query_cells("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
+    assert site.draft_response("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
         ("other groups", "other aggregates", "list truncated")
     ]
 
@@ -194,7 +208,7 @@ def test_an_answer_has_bounds(site: Site) -> None:
 def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, change: str) -> None:
     dropped = [] if terms.person else ["id"]
     site.offer(people().drop_columns(dropped), terms)
-    site.ask("count(*), sum(x)", by="sex")
+    site.query_cells("count(*), sum(x)", by="sex")
     changes: dict[str, Any] = {
         "added": {"other": range(105)},
         "aged": {"n": range(1, 106)},
@@ -211,7 +225,7 @@ def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, cha
         site.offer(table, other, y="x")
     else:
         site.offer(table.rename_columns(columns), terms, kept=None, values=None, **columns)
-    assert site.ask(f"count(*), sum({'y' if change == 'terms' else 'x'})", by="sex")[:3] == [
+    assert site.query_cells(f"count(*), sum({'y' if change == 'terms' else 'x'})", by="sex")[:3] == [
         "53 to 56",
         "earlier",
         "52",
@@ -220,46 +234,46 @@ def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, cha
 
 def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site, tmp_path: Path) -> None:
     table, sql = (
-        made_up_visits(0, 300, 500),
+        generate_visits(0, 300, 500),
         "SELECT sex, count(*), stddev(bmi), sum(cost) FROM visits GROUP BY ALL",
     )
     site.offer(table)
-    first = site.answer(sql)
+    first = site.respond_to_query(sql)
     table.take(pc.sort_indices(table["cost"])).to_pandas().to_csv(tmp_path / "visits.csv")
     site.offer(read_offered_file(tmp_path / "visits.csv"))
-    assert site.answer(sql) == first
-    assert " to " in site.ask(ROWS, "admitted > DATE '2020-01-08'")[0]
+    assert site.respond_to_query(sql) == first
+    assert " to " in site.query_cells(ROWS, "admitted > DATE '2020-01-08'")[0]
 
 
 @pytest.mark.slow
 def test_withdrawals_corrections_and_mappings_conflict(site: Site) -> None:
     site.offer(people(x=range(104)), TERMS)
-    assert site.ask("count(*), sum(x)") == ["104", "5356/104"]
+    assert site.query_cells("count(*), sum(x)") == ["104", "5356/104"]
     site.offer(people(x=range(104)), TERMS, kept=list(range(1, 104)))
-    assert site.ask("count(*), sum(x)") == ["100 to 103", "earlier"]
+    assert site.query_cells("count(*), sum(x)") == ["100 to 103", "earlier"]
     site.offer(people(x=[50, *range(1, 104)]), TERMS)
-    assert site.ask("count(*), sum(x)") == ["104", "earlier"]
+    assert site.query_cells("count(*), sum(x)") == ["104", "earlier"]
     site.offer(people(x=range(104)), TERMS, values={"x": {"7": "8"}})
-    assert site.ask("sum(x)") == ["earlier"]
+    assert site.query_cells("sum(x)") == ["earlier"]
     site.offer(people(x=range(1, 105)), TERMS)
-    assert site.ask("sum(x)") == ["5460/104"]
+    assert site.query_cells("sum(x)") == ["5460/104"]
 
 
 def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     figures, coarse = "count(*), sum(x), median(x)", ["100 to 105", "memory", "memory"]
-    assert site.ask(figures, lost=True, let_go=True) == coarse
-    site.ask(ROWS)
+    assert site.query_cells(figures, lost=True, let_go=True) == coarse
+    site.query_cells(ROWS)
     with monkeypatch.context() as patch:
         patch.setattr(response_history, "LAYERS_MAX", 1)
-        assert site.ask(figures) == coarse
+        assert site.query_cells(figures) == coarse
     site.offer(people(id=range(500, 604), n=range(200, 304)), TERMS)
     assert site.table.is_unrecognized
-    assert site.ask(figures) == coarse
+    assert site.query_cells(figures) == coarse
 
 
 def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
     for end in (80, 79, 50, 20):
-        draft = site.draft(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
+        draft = site.draft_response(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
         assert not draft.withheld
         site.memory.save_draft(str(end), draft.entry)
     site.memory.close()
@@ -281,7 +295,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
 
 
 def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
-    site.ask(ROWS)
+    site.query_cells(ROWS)
     stored, copy = site.path.read_bytes(), tmp_path / "copy"
     assert ResponseHistory.open(copy, KEY) is None
     assert ResponseHistory.open(site.path, b"another key") is None
@@ -294,5 +308,5 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
 @pytest.mark.parametrize("last", [0, 2])
 def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
-    assert site.ask(ROWS, "n > 0") == ["9"]
-    assert site.ask("sum(n)", by="sex") == ["values", "values"]
+    assert site.query_cells(ROWS, "n > 0") == ["9"]
+    assert site.query_cells("sum(n)", by="sex") == ["values", "values"]

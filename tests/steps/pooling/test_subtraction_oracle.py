@@ -26,7 +26,7 @@ import pytest
 
 from comity.protocol.pooling.aggregates import Aggregate, Cell, Count, SiteResponse, Sum
 from comity.steps.tables.pandas_types import pa
-from pooling_sites import Site, made_up_visits, open_site
+from pooling_sites import Site, generate_visits, open_site
 from subtraction_oracle import Entry, Span
 
 LEAST = 5
@@ -67,7 +67,7 @@ class Hospital:
 
     def __init__(self, seed: int, chance: random.Random) -> None:
         patients = chance.randint(70, 150)
-        table = made_up_visits(seed, patients, 2 * patients)
+        table = generate_visits(seed, patients, 2 * patients)
         self.chance, self.schema = chance, table.schema
         self.all_rows: list[dict[str, Any]] = [
             {**row, "number": number} for number, row in enumerate(table.to_pylist())
@@ -165,7 +165,7 @@ def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) 
             asked.append(chance.choice(asked) if turn % 5 == 4 else generated(chance))
             groups, where, items = asked[-1]
             clauses = f"{where and 'WHERE'} {where} {'GROUP BY ALL' if groups else ''}"
-            answer = site.answer(
+            answer = site.respond_to_query(
                 f"SELECT {', '.join([*groups, *items])} FROM visits {clauses}", let_go=let_go
             )
             for kind, entries in exact_figures(answer, hospital.rows_by_group(database, groups, where)):
@@ -178,25 +178,25 @@ def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) 
 def test_no_weighted_sum_of_exact_figures_rests_on_few_persons(tmp_path: Path, seed: int) -> None:
     spans = spans_after(tmp_path / "memory", seed, 200)
     for kind, span in spans.items():
-        assert next(span.leaks(LEAST), None) is None, kind
+        assert next(span.find_leaks(LEAST), None) is None, kind
     assert sum(span.rank for span in spans.values()) >= 50, "too few figures were exact to show anything"
 
 
 def test_a_count_of_persons_does_not_make_a_changed_total_of_rows_exact(tmp_path: Path) -> None:
     """A known patient gets one more row. The total of persons is unchanged, and the total of rows must stay a range."""
-    table = made_up_visits(0, 60, 121)
+    table = generate_visits(0, 60, 121)
     with open_site(tmp_path / "memory") as site:
         site.offer(table.slice(0, 120))
-        assert site.ask("count(*)") == ["120"]
+        assert site.query_cells("count(*)") == ["120"]
         site.offer(table)
-        site.ask("count(DISTINCT patient_id)", "sex = 'female'")
-        assert site.ask("count(*)") != ["121"]
+        site.query_cells("count(DISTINCT patient_id)", "sex = 'female'")
+        assert site.query_cells("count(*)") != ["121"]
 
 
 @pytest.mark.slow
 def test_the_oracle_finds_leaks_if_answers_are_not_compared(tmp_path: Path) -> None:
     spans = spans_after(tmp_path / "memory", 0, 100, let_go=True)
-    assert next(spans["rows"].leaks(LEAST))
+    assert next(spans["rows"].find_leaks(LEAST))
 
 
 def test_the_oracle_finds_a_planted_sum_on_four_persons() -> None:
@@ -207,10 +207,10 @@ def test_the_oracle_finds_a_planted_sum_on_four_persons() -> None:
     others = [entry for entry in entries if entry not in planted]
     figures = [frozenset(chance.sample(entries, 70)) for _ in range(50)]
     figures += [frozenset(others[:30]), frozenset(others[30:90])]
-    assert not list(Span(figures).leaks(LEAST))
+    assert not list(Span(figures).find_leaks(LEAST))
     span = Span([*figures, planted.union(others[:90])])
-    assert [weights.keys() for weights in span.leaks(LEAST)] == [planted]
-    assert not list(span.leaks(LEAST - 1))
+    assert [weights.keys() for weights in span.find_leaks(LEAST)] == [planted]
+    assert not list(span.find_leaks(LEAST - 1))
 
 
 def test_the_oracle_agrees_with_a_trial_of_all_sets_of_persons() -> None:
@@ -224,6 +224,6 @@ def test_the_oracle_agrees_with_a_trial_of_all_sets_of_persons() -> None:
             for persons in combinations(range(9), LEAST - 1)
         )
         has_leak = bool(min(ranks) < np.linalg.matrix_rank(vectors))
-        assert any(Span(figures).leaks(LEAST)) == has_leak
+        assert any(Span(figures).find_leaks(LEAST)) == has_leak
         outcomes.add(has_leak)
     assert outcomes == {True, False}

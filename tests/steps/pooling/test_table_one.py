@@ -24,9 +24,9 @@ from comity.protocol.pooling.merging import pool_responses
 from comity.protocol.pooling.terms import Column
 from comity.steps.pooling.compiler import compile_pooled_query, format_site_sql
 from comity.steps.pooling.result_table import build_result_table, write_result
-from pooled_visits import VISITS, compiled
+from pooled_query_samples import VISITS, compile_visits_query
 
-QUESTION = compiled("DESCRIBE SELECT age, ward FROM visits GROUP BY sex")
+QUESTION = compile_visits_query("DESCRIBE SELECT age, ward FROM visits GROUP BY sex")
 BINS = Bins(((1, Count("5", "5")), (2, Count("9", "9")), (4, Count("6", "6"))))
 AGE = [20, Sum("800", "20"), Sum("76", "20"), BINS]
 PARTS = (
@@ -56,7 +56,7 @@ def thin():
 
 
 def test_the_plan_has_each_column_overall_and_by_the_key():
-    plan = compiled("/* paper */ describe SELECT * FROM visits WHERE died GROUP BY sex;").plan
+    plan = compile_visits_query("/* paper */ describe SELECT * FROM visits WHERE died GROUP BY sex;").plan
     assert (plan.describes, plan.groups, len(plan.parts)) == (True, (), 2 * len(VISITS.columns) - 1)
     assert {part.where for part in plan.parts} == {plan.where} == {'"died"'}
     assert [group.sql for group in plan.parts[6].groups] == ['"sex"', 'year("date")']
@@ -221,11 +221,11 @@ def test_the_notes_name_each_data_cut():
 @pytest.mark.slow
 def test_the_figures_of_real_sites_hold_the_truth(tmp_path):
     sql = "DESCRIBE SELECT ward, smoker, died, age, bmi FROM visits GROUP BY sex"
-    given, tables = {}, [pooling_sites.made_up_visits(seed, 150, 220) for seed in range(3)]
+    given, tables = {}, [pooling_sites.generate_visits(seed, 150, 220) for seed in range(3)]
     for name, table in zip("abc", tables, strict=True):
         with pooling_sites.open_site(tmp_path / name) as site:
             site.offer(table)
-            given[name] = site.answer(sql)
+            given[name] = site.respond_to_query(sql)
     everybody = pd.concat(table.to_pandas() for table in tables)
     for row in build_result_table(compile_pooled_query(sql, [pooling_sites.VISITS]), given).table.to_pylist():
         rows = everybody[everybody.sex == row["group"]] if row["group"] else everybody

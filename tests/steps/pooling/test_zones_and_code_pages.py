@@ -73,7 +73,7 @@ def test_the_instants_of_spark_have_a_zone(tmp_path: Path) -> None:
     pq.write_table(table, tmp_path / "t.parquet", use_deprecated_int96_timestamps=True)
     with open_site(tmp_path / "memory") as site:
         site.offer(read_offered_file(tmp_path / "t.parquet"), TERMS, zone="Europe/Berlin")
-        assert site.ask("count(*)", 'year("at") = 2024') == ["5"]
+        assert site.query_cells("count(*)", 'year("at") = 2024') == ["5"]
 
 
 def visits_by_month() -> Any:
@@ -90,23 +90,23 @@ def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, firs
     with open_site(tmp_path / "memory") as site:
         site.offer(visits_by_month(), TERMS, zone=first)
         assert "--time-zone" in site.table.assumptions[0]
-        assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
+        assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
         site.offer(visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
         assert site.table.is_unrecognized
         assert "Earlier responses used dates" in site.table.assumptions[1]
-        assert site.ask("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
+        assert site.query_cells("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
         site.offer(visits_by_month(), TERMS, zone="Europe/London")
-        assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
+        assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
 
 
 def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
     with open_site(tmp_path / "memory") as site:
         site.offer(visits_by_month(), TERMS, zone="UTC")
         site.memory.save_draft(
-            "waits", site.draft('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry
+            "waits", site.draft_response('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry
         )
         site.offer(visits_by_month(), TERMS, zone="Europe/Berlin")
-        assert site.ask("count(*)", by='month("at")') == ["20", "21", "28"]
+        assert site.query_cells("count(*)", by='month("at")') == ["20", "21", "28"]
         assert not site.memory.commit_draft("waits")
 
 

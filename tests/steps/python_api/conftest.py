@@ -4,12 +4,12 @@ import shutil
 
 import pytest
 
-from scripted import make, running_clinic
+from script_clinic import run_script_clinic, run_source_step
 
 
 @pytest.fixture(scope="module")
 def running():
-    with running_clinic() as clinic:
+    with run_script_clinic() as clinic:
         yield clinic
 
 
@@ -27,7 +27,7 @@ def clinic(running, stores, tmp_path, tmp_path_factory, monkeypatch):
     newest = running.node.version("patients")["actuation"] if stores else ""
     if newest not in stores:
         store = tmp_path_factory.mktemp("store")
-        newest = make("patients", store=store).versions[0].record
+        newest = run_source_step("patients", store=store).versions[0].record
         stores[newest] = store
     shutil.copytree(stores[newest], "data")
     return running

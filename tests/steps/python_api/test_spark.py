@@ -12,8 +12,8 @@ from pyspark.sql import DataFrame
 import comity
 from comity.steps.engines.adapters import spark as adapter
 from comity.steps.engines.engine_base import EngineFailedError
-from warehouse_clinic import PATIENTS, running_clinic, step
-from warehouses import warehouse_of
+from warehouse_clinic import PATIENTS, open_step, run_warehouse_clinic
+from warehouses import create_warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
 
@@ -24,20 +24,20 @@ def tables_in(warehouse):
 
 @pytest.fixture(scope="module")
 def node():
-    with running_clinic() as member:
+    with run_warehouse_clinic() as member:
         yield member
 
 
 @pytest.fixture(scope="module")
 def source():
-    warehouse = warehouse_of("spark")
+    warehouse = create_warehouse("spark")
     warehouse.run(PATIENTS)
     return warehouse.connection().table(f"{warehouse.schema}.patients")
 
 
 @pytest.fixture
 def warehouse():
-    return warehouse_of("spark")
+    return create_warehouse("spark")
 
 
 def files_in(warehouse):
@@ -54,11 +54,11 @@ def test_a_frame_is_saved_and_loaded_as_a_frame(node, source, tmp_path):
         save=lambda frame: frame.write.parquet(folder),
         subject="ward",
     )
-    with step(node, outputs=[asset]) as block:
+    with open_step(node, outputs=[asset]) as block:
         block.write(asset.name, source)
     assert block.versions[0].rows == 3
     assert "dialect=spark; permit=applied" in node.version(asset.name)["media_type"]
-    with step(node, inputs=[asset], outputs=["own/other"], store=tmp_path) as block:
+    with open_step(node, inputs=[asset], outputs=["own/other"], store=tmp_path) as block:
         assert {each[:2] for (each,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
             "p_"
         }
@@ -72,19 +72,19 @@ def test_frames_replace_their_partitions_of_a_table_under_its_view(node, source,
     table = warehouse.table("export", partition_column="ward")
     for ward, rows in (("A", "ward = 'A'"), ("B", "ward = 'B'"), ("A", "id = 2")):
         asset = comity.Asset("listed/wards", partition=ward, table=table)
-        with step(node, outputs=[asset]) as block:
+        with open_step(node, outputs=[asset]) as block:
             block.write(asset.name, source.filter(rows))
         warehouse.run("create view if not exists {s}.shown as select * from {s}.export")
     assert warehouse.rows("shown") == [(2, "A", 0), (3, "B", 8)]
     assert files_in(warehouse) == {"export"}
-    with step(node, inputs=[asset]) as block:
+    with open_step(node, inputs=[asset]) as block:
         assert list(map(tuple, block.read(asset.name, DataFrame).collect())) == [(2, "A", 0)]
 
 
 def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
     warehouse.run("create table {s}.export as select 1 as id")
     asset = comity.Asset("own/failing", table=warehouse.table("export"))
-    with pytest.raises(comity.WriteRefused, match="is unchanged"), step(node, outputs=[asset]) as block:
+    with pytest.raises(comity.WriteRefused, match="is unchanged"), open_step(node, outputs=[asset]) as block:
         block.write(asset.name, comity.Query("select cast(1 / (id - 1) as int) as id from range(3)"))
     assert warehouse.rows("export") == [(1,)]
     assert tables_in(warehouse) == ["export"]
@@ -148,7 +148,7 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
 def test_a_table_that_cannot_be_replaced_in_one_step_is_refused(node, warehouse, tmp_path, how, said):
     warehouse.run("create table {s}.export (id int, ward string) using parquet " + how.format(tmp_path))
     outputs = [comity.Asset("own/refused", table=warehouse.table("export"))]
-    with pytest.raises(comity.WriteRefused, match=said), step(node, outputs=outputs):
+    with pytest.raises(comity.WriteRefused, match=said), open_step(node, outputs=outputs):
         pytest.fail("the block has begun")
 
 

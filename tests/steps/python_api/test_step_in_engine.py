@@ -9,17 +9,17 @@ import pandas as pd
 import pytest
 
 import comity
-from warehouse_clinic import PATIENTS, running_clinic, step
-from warehouses import warehouse_of
+from warehouse_clinic import PATIENTS, open_step, run_warehouse_clinic
+from warehouses import create_warehouse
 
 
 @pytest.fixture(scope="module")
 def clinic():
     """The node, its warehouse, and the asset `patients`."""
-    warehouse = warehouse_of("duckdb")
+    warehouse = create_warehouse("duckdb")
     patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
-    with running_clinic() as node:
-        with step(node, outputs=[patients]):
+    with run_warehouse_clinic() as node:
+        with open_step(node, outputs=[patients]):
             warehouse.run(PATIENTS)
         yield node, warehouse, patients
 
@@ -30,14 +30,14 @@ def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
     table = warehouse.table("wards", partition_column="ward")
     wards = [comity.Asset("out/wards", partition=each, table=table) for each in "AB"]
     for some in (wards, wards[1:]):
-        with step(node, inputs=[patients], outputs=some) as block:
+        with open_step(node, inputs=[patients], outputs=some) as block:
             for partition in (asset.partition for asset in some):
                 block.write(
                     "out/wards",
                     warehouse.query(f"from {{s}}.patients where ward = '{partition}'"),
                     partition=partition,
                 )
-    with step(node, inputs=wards) as block:
+    with open_step(node, inputs=wards) as block:
         assert (len(block.read("out/wards")), list(block.read("out/wards", partition="B").id)) == (3, [3])
         warehouse.run("update {s}.wards set days = 1")
         with pytest.raises(comity.ReadRefused):
@@ -50,7 +50,7 @@ def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
     own = comity.Asset("out/own", table=warehouse.table("own"), writes_itself=True)
 
     def work(statement):
-        with step(node, inputs=[patients], outputs=[export, own]) as block:
+        with open_step(node, inputs=[patients], outputs=[export, own]) as block:
             block.write("out/export", warehouse.query("from {s}.patients"))
             warehouse.run(statement)
 
@@ -70,13 +70,13 @@ def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path
     )
     with (
         pytest.raises(comity.ReadRefused, match=r"Specify table=comity\.Table"),
-        step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block,
+        open_step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block,
     ):
         block.read("patients")
 
 
 def write(node, asset, value, **options):
-    with step(node, outputs=[asset], **options) as block:
+    with open_step(node, outputs=[asset], **options) as block:
         block.write(asset.name, value)
 
 
@@ -106,7 +106,7 @@ def test_an_empty_partition_may_be_written_beside_a_full_one(clinic):
     node, warehouse, _ = clinic
     table = warehouse.table("both", partition_column="ward")
     wards = [comity.Asset("own/both", partition=key, table=table, writes_itself=True) for key in "AB"]
-    with step(node, outputs=wards) as block:
+    with open_step(node, outputs=wards) as block:
         warehouse.run("""create table {s}."both" as select 'B' as ward""")
     assert [version.rows for version in block.versions] == [0, 1]
 

@@ -11,7 +11,16 @@ import pytest
 import comity
 from comity.node.client import NodeClient
 from comity.steps.lakes import load_lake_snapshot
-from lake_clinic import Stored, asset_in, read, running_lake_clinic, vector, visits, withdraw, write
+from lake_clinic import (
+    LakeTable,
+    build_deletion_vector,
+    build_visits_table,
+    make_unique_asset_name,
+    read_governed_ids,
+    run_lake_clinic,
+    write_governed_table,
+    write_withdrawal_list,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -22,31 +31,31 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+    with run_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
         yield member
 
 
 @pytest.fixture(params=["delta", "iceberg"])
 def table_in(request, tmp_path):
-    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+    return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
 def refused_at_once(node, stored, message, **options):
     with pytest.raises(comity.WriteRefused, match=message):
-        write(node, stored, None, **options)
+        write_governed_table(node, stored, None, **options)
 
 
 def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatch):
     stored, opened = table_in("own/several"), []
-    stored.write(visits())
-    write(node, stored, visits(1, 2))
-    old, kind = stored.files()[-1].name, type(load_lake_snapshot(stored.load(), {}))
+    stored.write(build_visits_table())
+    write_governed_table(node, stored, build_visits_table(1, 2))
+    old, kind = stored.list_data_files()[-1].name, type(load_lake_snapshot(stored.load(), {}))
     for name in ("_open", "parts"):
         real = getattr(kind, name)
         monkeypatch.setattr(
             kind, name, lambda *args, real=real, **more: opened.append(str(args)) or real(*args, **more)
         )
-    assert write(node, stored, visits(3, 4).to_pandas()).rows == 4
+    assert write_governed_table(node, stored, build_visits_table(3, 4).to_pandas()).rows == 4
     assert old not in "".join(opened)
 
     # A list that no record confirms is not used.
@@ -54,54 +63,65 @@ def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatc
     note.write_text(
         json.dumps({mark: ["0" * 64, size] for mark, (_, size) in json.loads(note.read_text()).items()})
     )
-    write(node, stored, visits(5, 6))
+    write_governed_table(node, stored, build_visits_table(5, 6))
     assert old in "".join(opened)
-    assert read(node, stored) == [1, 2, 3, 4, 5, 6]
+    assert read_governed_ids(node, stored) == [1, 2, 3, 4, 5, 6]
 
 
 def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
     stored = table_in("withheld")
-    stored.write(visits(1))
-    write(node, stored, visits(1), write_mode="overwrite", save=partial(stored.write, mode="overwrite"))
-    shutil.copy(*stored.files()[-2:])
+    stored.write(build_visits_table(1))
+    write_governed_table(
+        node,
+        stored,
+        build_visits_table(1),
+        write_mode="overwrite",
+        save=partial(stored.write, mode="overwrite"),
+    )
+    shutil.copy(*stored.list_data_files()[-2:])
     with pytest.raises(comity.ReadRefused, match="append an empty table"):
-        read(node, stored)
+        read_governed_ids(node, stored)
     refused_at_once(node, stored, r"still contains values in column 'email'|Cannot check the stored table")
 
 
 def test_rows_of_another_writer_get_no_record(node, table_in):
     stored = table_in("withheld")
-    stored.write(visits())
+    stored.write(build_visits_table())
     with pytest.raises(comity.WriteRefused, match="still contains values in column 'email'"):
-        write(node, stored, visits(1), save=lambda table: (stored.write(table), stored.write(visits(2))))
+        write_governed_table(
+            node,
+            stored,
+            build_visits_table(1),
+            save=lambda table: (stored.write(table), stored.write(build_visits_table(2))),
+        )
 
 
 def test_an_empty_append_mends_a_compaction(node, table_in):
     stored = table_in("withheld")
     for number in (1, 2):
-        write(node, stored, visits(number))
+        write_governed_table(node, stored, build_visits_table(number))
     stored.compact()
-    write(node, stored, visits())
-    assert read(node, stored) == [1, 2]
+    write_governed_table(node, stored, build_visits_table())
+    assert read_governed_ids(node, stored) == [1, 2]
 
 
 def test_a_required_column_is_named_before_the_block(node, table_in):
-    stored, table = table_in("withheld"), visits(1)
+    stored, table = table_in("withheld"), build_visits_table(1)
     stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
     refused_at_once(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
 
 
 def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
-    stored = Stored("delta", tmp_path, asset_in("own/pseudonyms"))
-    write(node, stored, visits(1))
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/pseudonyms"))
+    write_governed_table(node, stored, build_visits_table(1))
     refused_at_once(node, stored, "pseudonyms were created with a different key", purpose="care")
 
-    stored = Stored("delta", tmp_path, asset_in("own/hidden"))
-    write(node, stored, visits(1, 2))
-    assert write(node, stored, visits(2, 3)).rows == 2
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/hidden"))
+    write_governed_table(node, stored, build_visits_table(1, 2))
+    assert write_governed_table(node, stored, build_visits_table(2, 3)).rows == 2
     stored.compact()
-    assert write(node, stored, visits(4)).rows == 3
-    withdraw(node, tmp_path, 1, 2)
+    assert write_governed_table(node, stored, build_visits_table(4)).rows == 3
+    write_withdrawal_list(node, tmp_path, 1, 2)
     refused_at_once(
         node, stored, r"cannot check whether the existing rows satisfy without_listed.*To rebuild"
     )
@@ -112,48 +132,66 @@ def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
         merging = stored.load().merge(table, "old.id = new.id", source_alias="new", target_alias="old")
         merging.when_matched_update_all().when_not_matched_insert_all().execute()
 
-    stored = Stored("delta", tmp_path, asset_in("withheld"))
-    stored.write(visits())
-    write(node, stored, visits(1, 2))
-    assert write(node, stored, visits(2, 3, ward="B"), save=merge, merge_on=["id"]).rows == 3
-    assert (stored.column("ward"), stored.column("email")) == (["A", "B", "B"], [None] * 3)
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("withheld"))
+    stored.write(build_visits_table())
+    write_governed_table(node, stored, build_visits_table(1, 2))
+    assert (
+        write_governed_table(
+            node, stored, build_visits_table(2, 3, ward="B"), save=merge, merge_on=["id"]
+        ).rows
+        == 3
+    )
+    assert (stored.read_sorted_column("ward"), stored.read_sorted_column("email")) == (
+        ["A", "B", "B"],
+        [None] * 3,
+    )
     refused_at_once(node, stored, "the merge key", merge_on=["email"])
 
 
 def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
-    stored = Stored("delta", tmp_path, asset_in("own/flagged"))
-    write(node, stored, visits(1, 2))
-    assert write(node, stored, visits(3, 4, flagged=4), merge_on=["id"]).rows == 3
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/flagged"))
+    write_governed_table(node, stored, build_visits_table(1, 2))
+    assert write_governed_table(node, stored, build_visits_table(3, 4, flagged=4), merge_on=["id"]).rows == 3
     with pytest.raises(comity.WriteRefused, match="would keep its existing version"):
-        write(node, stored, visits(2, 5, flagged=2).to_pandas(), merge_on=["id"])
-    assert sorted(stored.column("id")) == [1, 2, 3]
+        write_governed_table(node, stored, build_visits_table(2, 5, flagged=2).to_pandas(), merge_on=["id"])
+    assert sorted(stored.read_sorted_column("id")) == [1, 2, 3]
 
 
 def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_path):
     def overwrite(ward, table):
         save = partial(stored.write, mode="overwrite", predicate=f"ward = '{ward}'", schema_mode="merge")
-        write(node, stored, table, save=save, write_mode="overwrite", partition=ward, **options)
+        write_governed_table(
+            node, stored, table, save=save, write_mode="overwrite", partition=ward, **options
+        )
 
-    stored, options = Stored("delta", tmp_path, asset_in("withheld")), {"partition_column": "ward"}
-    stored.write(pa.concat_tables([visits(1), visits(2, ward="B")]).drop_columns("out"), partition_by="ward")
-    overwrite("A", visits(3).drop_columns("out"))
+    stored, options = (
+        LakeTable("delta", tmp_path, make_unique_asset_name("withheld")),
+        {"partition_column": "ward"},
+    )
+    stored.write(
+        pa.concat_tables([build_visits_table(1), build_visits_table(2, ward="B")]).drop_columns("out"),
+        partition_by="ward",
+    )
+    overwrite("A", build_visits_table(3).drop_columns("out"))
     refused_at_once(node, stored, "would keep existing rows", partition="B", **options)
-    overwrite("B", visits(4, ward="B"))
-    assert [read(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
+    overwrite("B", build_visits_table(4, ward="B"))
+    assert [read_governed_ids(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
 
 
 def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
-    stored = Stored("delta", tmp_path, asset_in("withheld"))
-    deltalake.write_deltalake(stored.path, visits(), configuration={"delta.enableDeletionVectors": "true"})
-    write(node, stored, visits(1, 2, 3))
-    assert read(node, stored) == [1, 2, 3]
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("withheld"))
+    deltalake.write_deltalake(
+        stored.path, build_visits_table(), configuration={"delta.enableDeletionVectors": "true"}
+    )
+    write_governed_table(node, stored, build_visits_table(1, 2, 3))
+    assert read_governed_ids(node, stored) == [1, 2, 3]
     log = max((stored.path / "_delta_log").glob("*.json"))
     (added,) = (line["add"] for line in map(json.loads, log.read_text().splitlines()) if "add" in line)
     digests = set()
     for row in (0, 1):
         lines = [
             {"remove": {"path": added["path"], "dataChange": True}},
-            {"add": added | {"deletionVector": vector(row)}},
+            {"add": added | {"deletionVector": build_deletion_vector(row)}},
         ]
         log.with_stem(f"{int(log.stem) + 1:020}").write_text("\n".join(map(json.dumps, lines)))
         found = load_lake_snapshot(stored.load(), {})
@@ -164,10 +202,10 @@ def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
 
 def test_a_column_without_old_values_has_no_class_to_keep(node, table_in, monkeypatch):
     stored, said = table_in("own/plain"), []
-    stored.write(visits(1).set_column(1, "email", pa.nulls(1, pa.string())))
+    stored.write(build_visits_table(1).set_column(1, "email", pa.nulls(1, pa.string())))
     actuate = NodeClient.record_materialization
     monkeypatch.setattr(
         NodeClient, "record_materialization", lambda self, form: said.append(form) or actuate(self, form)
     )
-    write(node, stored, visits(2))
+    write_governed_table(node, stored, build_visits_table(2))
     assert said[0].older_columns == ["id", "ward", "days", "born", "out"]

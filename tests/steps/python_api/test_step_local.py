@@ -13,11 +13,19 @@ import pytest
 import comity
 from comity.dagster_bridge import govern
 from comity.node.client.local_node import find_local_node_for_code
-from command_line import comity as command
-from houses import short_folder
-from local_nodes import processes
-from scripted import NAMES, NO_NAMES, POLICY, copy, files, make, patients
-from studies import BASE
+from command_line import run_comity as command
+from in_process_nodes import create_short_temp_dir
+from local_nodes import find_local_node_pids
+from script_clinic import (
+    NAMES,
+    NO_NAMES,
+    POLICY,
+    build_patients_table,
+    read_all_files,
+    run_copy_step,
+    run_source_step,
+)
+from study_coalitions import BASE
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -29,7 +37,7 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def project():
     """A project with rules. Its local node ends with the tests."""
-    with short_folder() as place, pytest.MonkeyPatch.context() as patch:
+    with create_short_temp_dir() as place, pytest.MonkeyPatch.context() as patch:
         patch.setenv("COMITY_LOCAL", "1")
         patch.setenv("XDG_STATE_HOME", str(place / "state"))
         (place / "project/comity").mkdir(parents=True)
@@ -37,58 +45,68 @@ def project():
         (place / "project/comity/policy.cedar").write_text(BASE + NO_NAMES)
         patch.chdir(place / "project")
         yield place / "project"
-        for pid in processes(place):
+        for pid in find_local_node_pids(place):
             os.kill(pid, signal.SIGKILL)
 
 
 @pytest.fixture
 def here(project):
-    make("patients", code_root=project)
+    run_source_step("patients", code_root=project)
     return {"code_root": project}
 
 
 def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project, here):
-    held, saved = files(), []
-    places = [{}, {"store": "study.duckdb"}, {"file": "out.csv"}, {"load": patients, "save": saved.append}]
+    held, saved = read_all_files(), []
+    places = [
+        {},
+        {"store": "study.duckdb"},
+        {"file": "out.csv"},
+        {"load": build_patients_table, "save": saved.append},
+    ]
     for place in places:
         asset = comity.Asset("released", **place)
-        assert copy("patients", asset, **here).versions[0].columns_withheld == ("name",)
-        assert copy(asset, "own/next", **here).versions[0].columns == ("days",)
-    make("free", **here)
-    assert (files(), saved) == (held, [])
+        assert run_copy_step("patients", asset, **here).versions[0].columns_withheld == ("name",)
+        assert run_copy_step(asset, "own/next", **here).versions[0].columns == ("days",)
+    run_source_step("free", **here)
+    assert (read_all_files(), saved) == (held, [])
     assert NAMES[0].encode() not in (find_local_node_for_code(project).data_dir / "released").read_bytes()
 
 
 def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
-    patients().to_csv(tmp_path / "written.csv", index=False)
-    for table in (comity.WrittenFile(tmp_path / "written.csv"), pl.from_pandas(patients()).lazy()):
-        assert make("own/taken", table, **here).versions[0].rows == 3
-        assert copy("own/taken", "own/next", **here).versions[0].rows == 3
+    build_patients_table().to_csv(tmp_path / "written.csv", index=False)
+    for table in (
+        comity.WrittenFile(tmp_path / "written.csv"),
+        pl.from_pandas(build_patients_table()).lazy(),
+    ):
+        assert run_source_step("own/taken", table, **here).versions[0].rows == 3
+        assert run_copy_step("own/taken", "own/next", **here).versions[0].rows == 3
 
 
 def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
-    patients().to_parquet(tmp_path / "real.parquet")
-    assert copy(comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here).versions
+    build_patients_table().to_parquet(tmp_path / "real.parquet")
+    assert run_copy_step(
+        comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here
+    ).versions
     assert "read without verification" in caplog.text
     with pytest.raises(comity.InputMissing, match="comity/samples"):
-        copy("south.example/released", "own/next", **here)
+        run_copy_step("south.example/released", "own/next", **here)
     (project / "comity/samples/south.example").mkdir(parents=True)
     (project / "comity/samples/south.example/released.csv").write_text("days\n1\n")
-    assert copy("south.example/released", "own/next", **here).versions[0].rows == 1
+    assert run_copy_step("south.example/released", "own/next", **here).versions[0].rows == 1
 
 
 def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, caplog):
     rule = '@id("read") @mode("defer") @reason("unread") @needs("code_review") forbid(principal, action, resource);'
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
     for _ in range(2):
-        assert copy("patients", "released", **here).versions[0].columns_withheld == ("name",)
+        assert run_copy_step("patients", "released", **here).versions[0].columns_withheld == ("name",)
     assert caplog.text.count("skips rules that require a code review") == 1
 
 
 def test_a_tampered_result_is_not_unpickled(project, here):
     (find_local_node_for_code(project).data_dir / "patients").write_bytes(b"no pickle")
     with pytest.raises(comity.ReadRefused):
-        copy("patients", "released", **here)
+        run_copy_step("patients", "released", **here)
 
 
 @pytest.mark.quick
@@ -106,11 +124,11 @@ def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partiti
     def passed_on(table: pd.DataFrame) -> pd.DataFrame:
         return table
 
-    copy("patients", comity.Asset(f"own/{first}", partition=partition), **here)
+    run_copy_step("patients", comity.Asset(f"own/{first}", partition=partition), **here)
     governed = govern(dg.Definitions(assets=[never_run, passed_on]), **here)
     job = governed.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process(asset_selection=[passed_on.key], partition_key=partition or None).success
-    step = copy(comity.Asset(f"own/{second}", partition=partition), "released", **here)
+    step = run_copy_step(comity.Asset(f"own/{second}", partition=partition), "released", **here)
     assert step.versions[0].columns_withheld == ("name",)
     shown = command(
         "lineage", "show", "released", "--home", find_local_node_for_code(project).home, "--json"

@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 import comity
-from scripted import NAMES, copy, files, make
-from studies import NORTH, NOTHING_PERSONAL, clinic_and_institute, studies
+from script_clinic import NAMES, read_all_files, run_copy_step, run_source_step
+from study_coalitions import NORTH, NOTHING_PERSONAL, create_clinic_and_institute, run_study_harness
 
 pytestmark = pytest.mark.slow
 
@@ -18,29 +18,33 @@ RELEASED = f"{NORTH}/released"
 
 def test_a_partner_reads_what_a_script_has_published(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north, institute = clinic_and_institute(here, study_rules=NOTHING_PERSONAL)
+    with run_study_harness() as here:
+        north, institute = create_clinic_and_institute(here, study_rules=NOTHING_PERSONAL)
         ours = {"home": north.home, "store": comity.Files("north", exchange="shared", publish=["released"])}
         theirs = {"home": institute.home, "store": comity.Files("institute", exchange="shared")}
-        make("secret_patients", pd.DataFrame({"secret_name": NAMES, "days": [3, 0, 8]}), **ours)
-        (version,) = copy("secret_patients", "released", **ours).versions
+        run_source_step("secret_patients", pd.DataFrame({"secret_name": NAMES, "days": [3, 0, 8]}), **ours)
+        (version,) = run_copy_step("secret_patients", "released", **ours).versions
         assert version.columns_withheld == ("secret_name",)
-        assert north.version("released", "home")["digest"] == north.version("released", "study")["digest"]
+        assert (
+            north.get_latest_version("released", "home")["digest"]
+            == north.get_latest_version("released", "study")["digest"]
+        )
         assert not any(
-            b"secret_patients" in data or NAMES[0].encode() in data for data in files("shared").values()
+            b"secret_patients" in data or NAMES[0].encode() in data
+            for data in read_all_files("shared").values()
         )
 
-        assert copy(RELEASED, "pooled", **theirs).versions[0].columns == ("days",)
+        assert run_copy_step(RELEASED, "pooled", **theirs).versions[0].columns == ("days",)
         lineage = institute.reader().get_lineage("pooled")["actuations"]
         assert RELEASED in {each["asset"] for each in lineage}
         by_file = comity.Asset(RELEASED, file=f"shared/{RELEASED}.parquet")
-        assert copy(by_file, "pooled", **theirs).versions[0].rows == 3
+        assert run_copy_step(by_file, "pooled", **theirs).versions[0].rows == 3
 
         with pytest.raises(comity.StepRefused):
-            make(RELEASED, **theirs)
+            run_source_step(RELEASED, **theirs)
         with pytest.raises(comity.ReadRefused, match="exchange"):
-            copy(RELEASED, "pooled", home=institute.home)
+            run_copy_step(RELEASED, "pooled", home=institute.home)
         pd.DataFrame({"days": [1]}).to_parquet(Path(by_file.file))
         for output in ("pooled", "free"):
             with pytest.raises(comity.StepRefused):
-                copy(RELEASED, output, **theirs)
+                run_copy_step(RELEASED, output, **theirs)

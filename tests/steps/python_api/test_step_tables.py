@@ -17,7 +17,7 @@ import pytest
 
 import comity
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
-from scripted import NAMES, copy, files, make, patients
+from script_clinic import NAMES, build_patients_table, read_all_files, run_copy_step, run_source_step
 
 pytestmark = [
     pytest.mark.slow_file,
@@ -58,7 +58,9 @@ def test_each_kind_of_table_is_read_restricted_and_read_back(place):
             step.write("released", table)
         assert step.versions[0].columns_withheld == ("name",)
         assert read(asset).to_dict("list") == DAYS
-    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+    assert not any(
+        NAMES[0].encode() in data for name, data in read_all_files().items() if "patients" not in name
+    )
 
 
 @pytest.mark.quick
@@ -90,7 +92,9 @@ def test_a_written_file_brings_no_withheld_column_along(place):
     else:
         work()
         assert read(asset).to_dict("list") == DAYS
-    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+    assert not any(
+        NAMES[0].encode() in data for name, data in read_all_files().items() if "patients" not in name
+    )
 
 
 @pytest.mark.parametrize("name", ["own/counts", "free"])
@@ -118,12 +122,14 @@ def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
         table.attrs["names"] = NAMES
         step.write("released", table)
     assert not (asset.load() if asset.load else read(asset)).attrs
-    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+    assert not any(
+        NAMES[0].encode() in data for name, data in read_all_files().items() if "patients" not in name
+    )
 
 
 def test_rows_that_the_permit_leaves_out_are_counted():
     for place in ("files", "saved"):
-        (version,) = make(placed("own/counts", place), pd.DataFrame({"days": [5, 1, 7]})).versions
+        (version,) = run_source_step(placed("own/counts", place), pd.DataFrame({"days": [5, 1, 7]})).versions
         assert (version.rows, version.rows_withheld) == (2, 1)
 
 
@@ -147,7 +153,7 @@ def test_declarations_decide_which_columns_stay(place):
 @pytest.mark.quick
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_a_decision_about_a_subject_is_found(clinic, place):
-    make(placed(f"own/triage_{place}", place, subject="name"))
+    run_source_step(placed(f"own/triage_{place}", place, subject="name"))
     said = clinic.node.says("why", "--subject", NAMES[0], f"own/triage_{place}")
     assert "about this person in 1" in said
 
@@ -171,7 +177,7 @@ def in_sql(name, database, mode, spelled=str):
 
 def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
     asset = in_sql("out/appended", warehouse, "append")
-    assert [copy("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
+    assert [run_copy_step("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
     assert len(read(asset)) == 6
     warehouse.execute("UPDATE t SET days = 1")
     with pytest.raises(comity.ReadRefused):
@@ -182,26 +188,28 @@ def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
 @pytest.mark.parametrize("spelled", [str, str.upper])
 def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
     asset = in_sql("out/older", warehouse, "append", spelled)
-    patients().to_sql("t", warehouse, index=False)
+    build_patients_table().to_sql("t", warehouse, index=False)
     with pytest.raises(comity.WriteRefused, match="may have been stored, but was not recorded"):
-        copy("patients", asset)
+        run_copy_step("patients", asset)
     with pytest.raises(comity.StepError):
         read(asset)
 
 
 def test_names_in_capitals_keep_their_classes(warehouse):
     asset = in_sql("own/capitals", warehouse, "replace", str.upper)
-    copy("patients", asset)
-    assert copy(asset, "released").versions[0].columns == ("DAYS",)
-    assert copy("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
+    run_copy_step("patients", asset)
+    assert run_copy_step(asset, "released").versions[0].columns == ("DAYS",)
+    assert (
+        run_copy_step("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
+    )
 
 
 @pytest.mark.parametrize("columns", [None, ["name", "days"]])
 def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
-    copy("patients", asset)
-    make(asset, pd.DataFrame(DAYS))
-    assert copy(asset, "released").versions[0].columns == ("days",)
+    run_copy_step("patients", asset)
+    run_source_step(asset, pd.DataFrame(DAYS))
+    assert run_copy_step(asset, "released").versions[0].columns == ("days",)
 
 
 @pytest.mark.quick
@@ -246,7 +254,7 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
     "notes", [{"sources": {"n": ["nmae"]}}, {"sources": {"nn": ["name"]}}, {"classes": {"nn": "identifier"}}]
 )
 def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
-    before = files()
+    before = read_all_files()
     with (
         pytest.raises(comity.ConfigError, match=r"'nmae'|'nn'"),
         comity.step(
@@ -254,22 +262,22 @@ def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
         ) as step,
     ):
         step.write("released", step.read("patients").rename(columns={"name": "n"}))
-    assert files() == before
+    assert read_all_files() == before
 
 
 @pytest.mark.quick
 def test_an_output_does_not_replace_the_file_of_another_asset():
-    before = files()
+    before = read_all_files()
     with pytest.raises(
         comity.ConfigError, match=r"According to its sidecar .*this file contains \S+/patients\."
     ):
-        copy("patients", comity.Asset("released", file="data/patients.parquet"))
-    assert files() == before
+        run_copy_step("patients", comity.Asset("released", file="data/patients.parquet"))
+    assert read_all_files() == before
 
 
 def test_a_written_csv_file_goes_into_a_store_of_parquet():
     Path("mine.csv").write_text("days\n3\n")
-    make("own/from_csv", comity.WrittenFile("mine.csv"))
+    run_source_step("own/from_csv", comity.WrittenFile("mine.csv"))
     assert pd.read_parquet("data/own/from_csv.parquet").to_dict("list") == {"days": ["3"]}
 
 
@@ -291,7 +299,7 @@ def test_a_query_that_load_returns_is_executed_once():
     with duckdb.connect() as database:
         database.create_function("counted", counted, side_effects=True)
         asset = comity.Asset("own/query", load=lambda: database.sql("SELECT counted(3) AS days"), save=id)
-        make(asset, pd.DataFrame({"days": [3]}))
+        run_source_step(asset, pd.DataFrame({"days": [3]}))
         runs.clear()
         read(asset)
     assert runs == [3]
@@ -331,9 +339,11 @@ def managers():
 )
 def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
     first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
-    copy(comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store)
+    run_copy_step(
+        comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store
+    )
     by_dagster(managers()[store], first, second, partition or None)
-    step = copy(comity.Asset(second, partition=partition), third, store=store)
+    step = run_copy_step(comity.Asset(second, partition=partition), third, store=store)
     assert step.versions[0].columns_withheld == ("name",)
     lineage = clinic.node.reader().get_lineage(third)["actuations"]
     assert {each["asset"].partition("/")[2] for each in lineage} == {"patients", first, second, third}
@@ -361,8 +371,8 @@ def test_the_records_are_those_of_dagster(clinic, store):
         version = clinic.node.version("released")
         return fields([version, clinic.node.comity("why", version["intent"])["intents"]])
 
-    make("patients", store=store)
-    copy("patients", "released", store=store)
+    run_source_step("patients", store=store)
+    run_copy_step("patients", "released", store=store)
     ours = recorded()
     by_dagster(managers()[store], "patients", "released")
     assert recorded() == ours
@@ -373,16 +383,16 @@ def test_partitions_are_written_one_by_one_and_read_as_one_table():
     parts = [comity.Asset("own/parted", partition=key) for key in ("a", "b")]
     with comity.step(outputs=parts) as step:
         with pytest.raises(comity.ConfigError, match="partition="):
-            step.write("own/parted", patients())
-        step.write("own/parted", patients().head(1), partition="a")
-        step.write("own/parted", patients().tail(2), partition="b")
+            step.write("own/parted", build_patients_table())
+        step.write("own/parted", build_patients_table().head(1), partition="a")
+        step.write("own/parted", build_patients_table().tail(2), partition="b")
     with comity.step(inputs=parts) as step:
-        assert step.read("own/parted").equals(patients())
+        assert step.read("own/parted").equals(build_patients_table())
         assert step.read("own/parted", partition="b", columns=["days"]).to_dict("list") == {"days": [0, 8]}
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_a_text_column_without_rows_is_stored_as_text(store):
     empty = comity.Asset("own/empty", store=store)
-    make(empty, patients()[:0])
+    run_source_step(empty, build_patients_table()[:0])
     assert read(empty, pa.Table).schema.types == [pa.string(), pa.int64()]

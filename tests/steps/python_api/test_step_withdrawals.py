@@ -23,23 +23,23 @@ from comity.node.client.governance_schemas import DeletionRequest, ReleaseReques
 from comity.node.clock import SystemClock
 from comity.steps.storage.interfaces import AssetPartition
 from comity_process import PIPE, ComityProcess
-from s3_server import all_contents, bucket, s3_server, set_versioning
-from scripted import copy, files, make
-from studies import (
+from s3_server import create_bucket, read_all_object_versions, run_s3_server, set_versioning
+from script_clinic import read_all_files, run_copy_step, run_source_step
+from study_coalitions import (
     INSTITUTE,
     NORTH,
-    Member,
-    backup,
-    clinic_and_institute,
-    eventually,
-    on,
-    policy,
-    restore,
-    studies,
+    StudyMember,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    create_clinic_and_institute,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
 )
 
 RELEASED, GONE = f"{NORTH}/released", b"Bo_zq"
-RULE = on(
+RULE = build_asset_rule(
     "released",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
 )
@@ -49,17 +49,17 @@ csv_files = partial(comity.Files, "north", format="csv")
 @pytest.fixture
 def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with studies() as deployment:
+    with run_study_harness() as deployment:
         yield deployment
 
 
 def withdraw(place: dict, *names: str) -> None:
     table = pd.DataFrame({"name": pd.Series(names, dtype="string")})
-    make(comity.Asset("people", subject="name"), table, **place)
+    run_source_step(comity.Asset("people", subject="name"), table, **place)
 
 
 def holding(folder: str | Path) -> list[str]:
-    return sorted(path for path, data in files(folder).items() if GONE in data)
+    return sorted(path for path, data in read_all_files(folder).items() if GONE in data)
 
 
 def declined(*words: object) -> str:
@@ -73,7 +73,7 @@ def declined(*words: object) -> str:
         return process.communicate(timeout=60)[0]
 
 
-def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
+def old(member: StudyMember, asset: str, *more: str) -> dict[str, tuple]:
     said = member.comity("uses", asset, "--made", "--coalition", "study", *more)
     fields = ("versions", "had", "copied", "copies_deleted", "deleted")
     return {each["asset"]: tuple(map(each.get, fields)) for each in said.get("out_of_date", ())}
@@ -81,7 +81,7 @@ def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
 
 @pytest.mark.slow
 def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
-    north, institute = clinic_and_institute(here, RULE)
+    north, institute = create_clinic_and_institute(here, RULE)
     store = csv_files(exchange="shared", publish=["released"])
     pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
     ours, theirs = {"home": north.home, "store": store}, {"home": institute.home, "store": pool}
@@ -89,17 +89,17 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
         "again", watch=[RELEASED], target=[dg.asset(name="a")(lambda: 1)], home=institute.home
     )
     withdraw(ours)
-    make("released", **ours)
-    make("released", **ours)
-    copy(RELEASED, "pooled", **theirs)
+    run_source_step("released", **ours)
+    run_source_step("released", **ours)
+    run_copy_step(RELEASED, "pooled", **theirs)
     cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
     with pytest.raises(NodeError, match="must be an out-of-date version written by your organization"):
         north.bridge.record_deletion(
-            DeletionRequest(north.version("released", "study")["actuation"], "store", 1)
+            DeletionRequest(north.get_latest_version("released", "study")["actuation"], "store", 1)
         )
 
     withdraw(ours, GONE.decode())
-    eventually(lambda: institute.bridge.list_out_of_date_versions("exchange"))
+    wait_until_truthy(lambda: institute.bridge.list_out_of_date_versions("exchange"))
     assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
     assert (holding("shared"), north.bridge.list_out_of_date_versions("exchange")) == ([], [])
     assert not sensor.evaluate_tick(dg.build_sensor_context()).run_requests
@@ -112,9 +112,9 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     Path("empty").mkdir()
     assert north.comity("node", "prune", "--out-of-date", "empty", "--yes")["elsewhere"] == [RELEASED]
 
-    make("released", **ours)
-    eventually(lambda: sensor.evaluate_tick(dg.build_sensor_context(cursor=cursor)).run_requests)
-    assert "Deleted 2 files" in north.says("node", "prune", "--out-of-date", "north", "--yes")
+    run_source_step("released", **ours)
+    wait_until_truthy(lambda: sensor.evaluate_tick(dg.build_sensor_context(cursor=cursor)).run_requests)
+    assert "Deleted 2 files" in north.run_for_output("node", "prune", "--out-of-date", "north", "--yes")
     assert holding("north") == ["north/people.csv"]
     assert north.comity("node", "prune", "--out-of-date", "north", "--yes")["versions"] == []
     # The clinic learns of this deletion although it was down.
@@ -122,18 +122,18 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     institute.comity("node", "prune", "--out-of-date", "institute", "--yes")
     here.start(north)
     assert holding("institute") == []
-    assert copy(RELEASED, "pooled", **theirs).versions[0].rows == 2
+    assert run_copy_step(RELEASED, "pooled", **theirs).versions[0].rows == 2
 
     had = [INSTITUTE, NORTH]
     assert old(north, RELEASED)[RELEASED] == (2, ["*", *had], 2, 2, 2)
     # The partner knows only of the copy that was there to delete.
     expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
-    eventually(lambda: old(institute, RELEASED) == expected)
-    eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
-    assert "backups, or copies saved by readers" in north.says("uses", "released", "--made")
+    wait_until_truthy(lambda: old(institute, RELEASED) == expected)
+    wait_until_truthy(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
+    assert "backups, or copies saved by readers" in north.run_for_output("uses", "released", "--made")
 
     north.comity("audit", "--out", "report", "--coalition", "study")
-    command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
+    command_line.run_comity("verify", "report", "--roots", "report/roots.toml", status=0)
     page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
     assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, according to {NORTH}", page)
     rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
@@ -143,10 +143,10 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
 
 @pytest.mark.slow
 def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(here):
-    with s3_server() as options:
-        north, shared = here.member(NORTH), bucket(options, "old")
+    with run_s3_server() as options:
+        north, shared = here.member(NORTH), create_bucket(options, "old")
         set_versioning(options, "old")
-        here.found("home", [north], policy({"*/**": "internal"}), RULE)
+        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULE)
         store = csv_files(exchange=shared.address, exchange_options=options, publish=["released"])
         ours = {"home": north.home, "store": store}
         objects = fsspec.filesystem("s3", use_listings_cache=False, **options)
@@ -154,7 +154,9 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(he
 
         def release(*partitions: str) -> dict[str, list[bytes]]:
             for key in partitions:
-                make(comity.Asset("released", partition=key), pd.DataFrame({"name": rows[key]}), **ours)
+                run_source_step(
+                    comity.Asset("released", partition=key), pd.DataFrame({"name": rows[key]}), **ours
+                )
             paths = {key: objects.glob(f"old/study/*/released/partition={key}.*versions/*") for key in rows}
             return {key: [GONE in objects.cat(path) for path in some] for key, some in paths.items()}
 
@@ -165,36 +167,38 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(he
         store.copy_approved(north.bridge)
         assert release() == {"same": [False], "again": [False], "left": []}
         assert len(objects.glob("old/**/*.comity")) == 2
-        assert GONE not in b"".join(all_contents(options, "old"))
+        assert GONE not in b"".join(read_all_object_versions(options, "old"))
 
 
 def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(here):
     north = here.member(NORTH)
     each = '[[releases]]\ndata_class = "internal"\nrecipients = ["*"]\napprovals = ["officer"]\n'
     each += "each_version = true\n"
-    here.found("home", [north], policy({"*/released": "internal", "*/people": "list"}, more=each), RULE)
+    here.create_coalition(
+        "home", [north], build_policy_toml({"*/released": "internal", "*/people": "list"}, more=each), RULE
+    )
     store = csv_files(exchange="shared", publish=["released"], versions=0)
     ours = {"home": north.home, "store": store}
     withdraw(ours)
-    make("released", **ours)
+    run_source_step("released", **ours)
     assert len(holding("north/.results")) == 1
     withdraw(ours, GONE.decode())
     store.copy_approved(north.bridge)
     assert holding("north/.results") == north.reader().list_waiting_intents() == []
 
     north.comity("observe", "start", "released")
-    make("released", **ours)
+    run_source_step("released", **ours)
     said = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
     assert "without a record" in said["left"][0]
     assert Path("north/released.csv").exists()
 
 
 def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(here):
-    north, _ = clinic_and_institute(here, RULE)
+    north, _ = create_clinic_and_institute(here, RULE)
     before = {"format": "csv", "exchange": {INSTITUTE: "theirs"}}
     ours = {"home": north.home, "store": comity.Files("north", **before, publish=["released"])}
     withdraw(ours)
-    make("released", **ours)
+    run_source_step("released", **ours)
     withdraw(ours, GONE.decode())
     Path("shared").mkdir()
     _, (problem,) = csv_files(exchange="shared").copy_approved(north.bridge)
@@ -208,33 +212,38 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(h
     monkeypatch.setattr(
         "fsspec.url_to_fs", lambda *_, **__: (fsspec.filesystem("file", auto_mkdir=True), tmp_path / "gs")
     )
-    north, _ = clinic_and_institute(here, RULE)
+    north, _ = create_clinic_and_institute(here, RULE)
     store = csv_files(exchange={INSTITUTE: "gs://made-up", "*": "shared"}, publish=["released"])
     ours = {"home": north.home, "store": store}
     withdraw(ours)
-    make("released", **ours)
+    run_source_step("released", **ours)
     assert len(holding("gs")) == len(holding("shared")) == 1
     withdraw(ours, GONE.decode())
     (problem,) = store.copy_approved(north.bridge)[1]
     assert "deletion was not recorded, because gs://made-up may still retain object versions" in problem
-    assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
+    assert (read_all_files("gs") | read_all_files("shared"), old(north, RELEASED)[RELEASED][2:4]) == (
+        {},
+        (1, 0),
+    )
 
 
 def test_after_a_restore_only_copies_count_that_were_made(here):
-    north, _ = clinic_and_institute(here, RULE)
+    north, _ = create_clinic_and_institute(here, RULE)
     kept = csv_files(exchange="shared")
     ours = {"home": north.home, "store": kept}
     withdraw(ours)
-    make("released", **ours)
-    copied = make("released", **ours).versions[0].record
-    file = backup(north)
+    run_source_step("released", **ours)
+    copied = run_source_step("released", **ours).versions[0].record
+    file = back_up_node(north)
     release = ReleaseRequest(copied, INSTITUTE, copying=True)
     lost = north.bridge.check_release(release).record
     (record,) = (
-        observation for observation in north.records("study", "observation") if observation.id.hex() == lost
+        observation
+        for observation in north.list_records("study", "observation")
+        if observation.id.hex() == lost
     )
-    eventually(lambda: SystemClock().now() > record.header.at)
-    restore(here, north, file)
+    wait_until_truthy(lambda: SystemClock().now() > record.header.at)
+    restore_node(here, north, file)
     north.comity("node", "restore", "--confirm")
     # The node records the same copy again, and then gets its first record back.
     assert north.bridge.check_release(release).record != lost
@@ -258,23 +267,23 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
 @pytest.mark.slow
 def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
     north, database = here.member(NORTH), Path("own/tables.duckdb")
-    here.found("study", [north], policy({"*/**": "internal"}), RULE)
+    here.create_coalition("study", [north], build_policy_toml({"*/**": "internal"}), RULE)
     ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}
     lists = {"home": north.home, "store": "lists"}
     words = ("node", "prune", "--out-of-date", database)
     withdraw(lists)
     # The first version is in a file. The second has no table any more, but its rows are in the database's file.
-    make("released", **lists)
+    run_source_step("released", **lists)
     for _ in range(3):
-        make("released", **ours)
+        run_source_step("released", **ours)
     for month in ("jan", "feb"):
-        copy("released", comity.Asset("months/naïve", partition=month), **ours)
-    make("other", pd.DataFrame({"kind": pd.Categorical(["b", "a"])}), **ours)
+        run_copy_step("released", comity.Asset("months/naïve", partition=month), **ours)
+    run_source_step("other", pd.DataFrame({"kind": pd.Categorical(["b", "a"])}), **ours)
     with duckdb.connect(database) as connection:
         connection.execute("CREATE TABLE notes AS SELECT 'mine' AS text")
     withdraw(lists, GONE.decode())
-    make(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
-    eventually(lambda: len(north.bridge.list_out_of_date_versions("store")) == 6)
+    run_source_step(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
+    wait_until_truthy(lambda: len(north.bridge.list_out_of_date_versions("store")) == 6)
 
     def deleted() -> int:
         return sum(version.is_deleted for version in north.bridge.list_out_of_date_versions("store"))
@@ -284,17 +293,17 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
     assert (listed["removed"], listed["elsewhere"]) == (False, [RELEASED])
     assert "Delete these tables and notify your partners?" in declined(*words, "--home", north.home)
     Path("link").hardlink_to(database)
-    assert "hard link" in north.says(*words, "--yes", status=1)
+    assert "hard link" in north.run_for_output(*words, "--yes", status=1)
     Path("link").unlink()
     # The tables are dropped, and then the new file cannot be made.
     Path(f"{database}.tmp").touch()
-    assert "Cannot rewrite" in north.says(*words, "--yes", status=1)
+    assert "Cannot rewrite" in north.run_for_output(*words, "--yes", status=1)
     Path(f"{database}.tmp").unlink()
     assert (holding("own"), deleted()) == ([str(database)], 0)
 
     north.comity(*words, "--yes")
     assert (holding("own"), deleted()) == ([], 5)
-    assert (list(files("own")), database.stat().st_mode & 0o777) == ([str(database)], 0o640)
+    assert (list(read_all_files("own")), database.stat().st_mode & 0o777) == ([str(database)], 0o640)
     assert north.comity(*words, "--yes")["versions"] == []
     with duckdb.connect(database) as connection:
         assert connection.sql('FROM months."naïve", notes').fetchall() == [("feb", "Ada", "mine")]
@@ -302,11 +311,11 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
             connection.sql("FROM released").fetchall()
     with comity.step(inputs=["other"], outputs=["unused"], **ours) as step:
         assert list(step.read("other")["kind"].cat.codes) == [1, 0]
-    assert make("released", **ours).versions[0].rows == 2
+    assert run_source_step("released", **ours).versions[0].rows == 2
 
     # A killed step has left a table, which may have the rows of a version.
     withdraw(lists, GONE.decode(), "Cy_zq")
-    eventually(lambda: len(north.bridge.list_out_of_date_versions("store")) == 7)
+    wait_until_truthy(lambda: len(north.bridge.list_out_of_date_versions("store")) == 7)
     storage = ours["store"].primary_storage
     storage.stage(AssetPartition(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
     assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]

@@ -22,7 +22,7 @@ from comity.steps.storage.exchange.location import FolderExchange, build_copy_na
 from comity.steps.storage.files.storage import FilesStorage, PreparedFile
 from comity.steps.storage.input_asset import InputRejectedError, find_accepted_version
 from comity.steps.storage.interfaces import AssetPartition, FileError
-from scripted import make, running_clinic
+from script_clinic import run_script_clinic, run_source_step
 
 DS_STORE = b"\0\0\0\1Bud1\0\0"
 APPLE_DOUBLE = b"\0\5\x16\7\0\2\0\0Mac OS X"
@@ -93,13 +93,13 @@ def test_exchanges_keep_the_names_that_older_partners_expect():
 @pytest.mark.slow
 def test_an_asset_or_a_copy_does_not_overwrite_its_alias(tmp_path, monkeypatch):
     ignore_case(monkeypatch, tmp_path)
-    with running_clinic() as clinic:
+    with run_script_clinic() as clinic:
         options = {"home": clinic.node.home, "store": tmp_path, "purpose": "study"}
-        make("own/Wards", **options)
-        make("own/Wards", **options)
+        run_source_step("own/Wards", **options)
+        run_source_step("own/Wards", **options)
         before = (tmp_path / "own/Wards.parquet").read_bytes()
         with pytest.raises(comity.StepError, match="own/wards would overwrite own/Wards"):
-            make("own/wards", pd.DataFrame({"n": [1]}), **options)
+            run_source_step("own/wards", pd.DataFrame({"n": [1]}), **options)
     assert (tmp_path / "own/Wards.parquet").read_bytes() == before
     exchange = FolderExchange(tmp_path / "exchange")
     exchange.write(

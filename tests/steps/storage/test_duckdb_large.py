@@ -21,9 +21,15 @@ from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
 from comity.steps.tables.digest import LargeTableHasher, iter_canonical_bytes
 from comity.steps.tables.formats import UnwritableError
-from dagster_runs import failure, materialize
-from duckdb_tables import RELEASED, Own, ReadFailedError, consumed, returning
-from fake_node import FakeNode, execute, fake_home
+from dagster_runs import get_step_failure, materialize
+from duckdb_tables import (
+    RELEASED,
+    ReadFailedError,
+    StudyDatabase,
+    define_returning_asset,
+    read_released_asset,
+)
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
@@ -40,19 +46,19 @@ def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
-    return Own(tmp_path)
+def own(tmp_path: Path) -> StudyDatabase:
+    return StudyDatabase(tmp_path)
 
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
         yield running
 
 
-def make(own: Own, value: Any) -> Any:
+def make(own: StudyDatabase, value: Any) -> Any:
     """Write a version without a node."""
-    storage = own.storage()
+    storage = own.create_storage()
     staged = storage.stage(RELEASED, storage.prepare(batches.convert_step_output(value)))
     found = storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS)
     storage.commit_version(RELEASED, staged, b"{}")
@@ -78,10 +84,10 @@ def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
     assert (said.digest, said.size) == (hashlib.sha256(form).hexdigest(), sum(map(len, groups)))
 
 
-def test_a_large_table_comes_back_as_it_was(own: Own) -> None:
+def test_a_large_table_comes_back_as_it_was(own: StudyDatabase) -> None:
     found = make(own, TABLE.to_reader(3_000))
     assert (found.rows, found.media_type) == (ROWS, "application/vnd.comity.table.v2")
-    kept = own.storage().load_current_table(RELEASED)
+    kept = own.create_storage().load_current_table(RELEASED)
     assert kept is not None
     assert kept.digest.digest == found.digest
     assert kept.table.read_all().cast(TABLE.schema).equals(TABLE)
@@ -89,13 +95,15 @@ def test_a_large_table_comes_back_as_it_was(own: Own) -> None:
     assert list(own.path.parent.iterdir()) == [own.path], "the copy has no name"
     # Types that somebody has changed are no reason to refuse the values.
     name = kept.version.name
-    own.do(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
-    again = own.storage().load_current_table(RELEASED)
+    own.execute(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
+    again = own.create_storage().load_current_table(RELEASED)
     assert again is not None
     assert (again.digest, again.table.schema.field("ward").type) == (kept.digest, pa.string())
 
 
-def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(node: FakeNode, own: Own) -> None:
+def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(
+    node: FakeNode, own: StudyDatabase
+) -> None:
     @dg.asset
     def released() -> pa.Table:
         return TABLE.select(["n"])
@@ -118,23 +126,23 @@ def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(node:
     ):
         function.__annotations__ = {"released": kind}
     assets = [released, *map(dg.asset, (query, relation, reader))]
-    result = materialize(node, *assets, resources=own.resources())
-    assert result.success, [failure(result, each) for each in ("query", "relation", "reader")]
-    counted = [own.ask(f"SELECT count(*), min(n) FROM {name}") for name in ("query", "relation", "reader")]
+    result = materialize(node, *assets, resources=own.build_resources())
+    assert result.success, [get_step_failure(result, each) for each in ("query", "relation", "reader")]
+    counted = [own.query(f"SELECT count(*), min(n) FROM {name}") for name in ("query", "relation", "reader")]
     assert counted == [[(ROWS // 2, 0)], [(ROWS // 2, 0)], [(ROWS, 0)]]
 
 
-def test_a_large_table_that_was_changed_is_refused(node: FakeNode, own: Own) -> None:
-    assert materialize(node, returning(TABLE), resources=own.resources()).success
-    ((name,),) = own.ask("SELECT name FROM comity.versions")
-    assert len(consumed(node, own)) == ROWS
-    own.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 30000")
+def test_a_large_table_that_was_changed_is_refused(node: FakeNode, own: StudyDatabase) -> None:
+    assert materialize(node, define_returning_asset(TABLE), resources=own.build_resources()).success
+    ((name,),) = own.query("SELECT name FROM comity.versions")
+    assert len(read_released_asset(node, own)) == ROWS
+    own.execute(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 30000")
     with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
+        read_released_asset(node, own)
     assert caught.value.codes == ["digest_differs"]
 
 
-def test_rows_that_cannot_be_had_leave_the_version_before(own: Own) -> None:
+def test_rows_that_cannot_be_had_leave_the_version_before(own: StudyDatabase) -> None:
     make(own, TABLE)
 
     def rows() -> Iterator[Any]:
@@ -144,14 +152,14 @@ def test_rows_that_cannot_be_had_leave_the_version_before(own: Own) -> None:
     with pytest.raises(UnwritableError) as caught:
         make(own, pa.RecordBatchReader.from_batches(TABLE.schema, rows()))
     assert "secret-7" not in str(caught.value)
-    assert own.ask("SELECT count(*) FROM released") == [(ROWS,)]
-    assert own.tables() == 1
+    assert own.query("SELECT count(*) FROM released") == [(ROWS,)]
+    assert own.count_version_tables() == 1
 
 
-def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: Own) -> None:
+def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: StudyDatabase) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
-    storage, written = own.storage(), WrittenTable(own.scratch, "t")
+    storage, written = own.create_storage(), WrittenTable(own.scratch, "t")
     staged = storage.stage(RELEASED, storage.import_written_table(written, PERMITTED))
     assert storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS).rows == ROWS
     narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)

@@ -30,19 +30,19 @@ from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.arrow import convert_to_arrow
 from comity.steps.tables.digest import compute_table_digest
 from comity.steps.tables.formats import UnwritableError
-from dagster_runs import failure, materialize
+from dagster_runs import get_step_failure, materialize
 from duckdb_tables import (
     EVERY_TYPE,
     RELEASED,
-    Own,
     ReadFailedError,
-    consumed,
-    frame,
-    made_often,
-    returning,
-    shown,
+    StudyDatabase,
+    build_frame,
+    define_returning_asset,
+    materialize_versions,
+    read_current_value,
+    read_released_asset,
 )
-from fake_node import FakeNode, execute, fake_home
+from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
@@ -51,31 +51,33 @@ PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], 
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
         yield running
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
-    return Own(tmp_path)
+def own(tmp_path: Path) -> StudyDatabase:
+    return StudyDatabase(tmp_path)
 
 
-def failed_read(node: FakeNode, own: Own) -> ReadFailedError:
+def failed_read(node: FakeNode, own: StudyDatabase) -> ReadFailedError:
     with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
+        read_released_asset(node, own)
     return caught.value
 
 
 # Versions
 
 
-def test_what_was_staged_long_ago_and_never_recorded_is_taken_away(node: FakeNode, own: Own) -> None:
-    storage = own.storage()
+def test_what_was_staged_long_ago_and_never_recorded_is_taken_away(
+    node: FakeNode, own: StudyDatabase
+) -> None:
+    storage = own.create_storage()
     storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
-    own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
-    assert own.tables() == 1
-    made_often(node, own, 1)
-    assert own.tables() == 1
+    own.execute("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
+    assert own.count_version_tables() == 1
+    materialize_versions(node, own, 1)
+    assert own.count_version_tables() == 1
 
 
 # What somebody did to it
@@ -93,31 +95,31 @@ TAMPERED = {
 }
 
 
-def copy_of(own: Own, folder: Path) -> Own:
-    copy = Own(folder)
+def copy_of(own: StudyDatabase, folder: Path) -> StudyDatabase:
+    copy = StudyDatabase(folder)
     shutil.copytree(own.path.parent, copy.path.parent)
     return copy
 
 
 def test_a_step_refuses_a_changed_table_and_ignores_its_view(
-    node: FakeNode, own: Own, tmp_path: Path
+    node: FakeNode, own: StudyDatabase, tmp_path: Path
 ) -> None:
-    made_often(node, own, 1)
-    assert shown(own) == 1
-    ((name,),) = own.ask("SELECT name FROM comity.versions")
+    materialize_versions(node, own, 1)
+    assert read_current_value(own) == 1
+    ((name,),) = own.query("SELECT name FROM comity.versions")
     for what, sql in TAMPERED.items():
         copy = copy_of(own, tmp_path / what)
-        copy.do(f"DROP VIEW released; {sql.format(name=name)}")
+        copy.execute(f"DROP VIEW released; {sql.format(name=name)}")
         assert failed_read(node, copy).codes == ["digest_differs"], what
     copy = copy_of(own, tmp_path / "only the view")
-    copy.do("CREATE OR REPLACE VIEW released AS SELECT 7 AS n")
-    assert consumed(node, copy)["n"].tolist() == [1] * 3
+    copy.execute("CREATE OR REPLACE VIEW released AS SELECT 7 AS n")
+    assert read_released_asset(node, copy)["n"].tolist() == [1] * 3
 
 
-def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: Own) -> None:
-    made_often(node, own, 1, 2)
-    own.do("UPDATE comity.versions SET number = 3 - number")
-    assert [value for (value,) in own.ask("SELECT DISTINCT n FROM released")] == [2]
+def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: StudyDatabase) -> None:
+    materialize_versions(node, own, 1, 2)
+    own.execute("UPDATE comity.versions SET number = 3 - number")
+    assert [value for (value,) in own.query("SELECT DISTINCT n FROM released")] == [2]
     # Which of both stands the node knows, not the database.
     assert failed_read(node, own).codes == ["digest_differs"]
 
@@ -138,29 +140,33 @@ TAMPERED_LISTS = [
 
 
 def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
-    node: FakeNode, own: Own, tmp_path: Path
+    node: FakeNode, own: StudyDatabase, tmp_path: Path
 ) -> None:
-    made_often(node, own, 1)
+    materialize_versions(node, own, 1)
     for number, sql in enumerate(TAMPERED_LISTS):
         copy = copy_of(own, tmp_path / str(number))
-        copy.do(sql)
+        copy.execute(sql)
         assert "Traceback" not in str(failed_read(node, copy)), sql
 
 
-def test_code_that_was_planted_in_a_database_reaches_no_other_file(node: FakeNode, own: Own) -> None:
-    made_often(node, own, 1)
+def test_code_that_was_planted_in_a_database_reaches_no_other_file(
+    node: FakeNode, own: StudyDatabase
+) -> None:
+    materialize_versions(node, own, 1)
     secret = own.path.with_name("secret.csv")
     secret.write_text("n\n2718281828\n")
-    ((name,),) = own.ask("SELECT name FROM comity.versions")
-    own.do(f"DROP VIEW released; DROP TABLE comity_versions.{name}")
-    own.do(f"CREATE VIEW comity_versions.{name} AS SELECT * FROM read_csv('{secret}')")
+    ((name,),) = own.query("SELECT name FROM comity.versions")
+    own.execute(f"DROP VIEW released; DROP TABLE comity_versions.{name}")
+    own.execute(f"CREATE VIEW comity_versions.{name} AS SELECT * FROM read_csv('{secret}')")
     assert "2718281828" not in str(failed_read(node, own))
 
 
-def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
+def test_a_file_that_is_no_database_is_named(node: FakeNode, own: StudyDatabase) -> None:
     own.path.parent.mkdir()
     own.path.write_bytes(b"no database" * 500)
-    text, _ = failure(materialize(node, returning(frame()), resources=own.resources()), "released")
+    text, _ = get_step_failure(
+        materialize(node, define_returning_asset(build_frame()), resources=own.build_resources()), "released"
+    )
     assert str(own.path) in text
     assert own.path.read_bytes() == b"no database" * 500
 
@@ -168,8 +174,8 @@ def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
 # Several at a time
 
 
-def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
-    storage = own.storage()
+def test_two_slots_are_written_at_the_same_time(own: StudyDatabase) -> None:
+    storage = own.create_storage()
     slots = [AssetPartition((f"asset_{number}",)) for number in range(8)]
 
     def write(slot: AssetPartition) -> None:
@@ -179,32 +185,34 @@ def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
 
     with ThreadPoolExecutor(len(slots)) as pool:
         list(pool.map(write, slots))
-    assert [own.ask(f"SELECT count(*) FROM {slot.path[0]}") for slot in slots] == [[(3,)]] * 8
+    assert [own.query(f"SELECT count(*) FROM {slot.path[0]}") for slot in slots] == [[(3,)]] * 8
 
 
 HOLDER = "import duckdb, sys; c = duckdb.connect(sys.argv[1]); print('open', flush=True); sys.stdin.read()"
 
 
 def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
-    node: FakeNode, own: Own
+    node: FakeNode, own: StudyDatabase
 ) -> None:
-    made_often(node, own, 1)
+    materialize_versions(node, own, 1)
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(own.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:
         assert holder.stdout is not None
         holder.stdout.readline()
-        resources = own.resources(busy_max_s=0.3)
-        text, _ = failure(materialize(node, returning(frame()), resources=resources), "released")
+        resources = own.build_resources(busy_max_s=0.3)
+        text, _ = get_step_failure(
+            materialize(node, define_returning_asset(build_frame()), resources=resources), "released"
+        )
         assert f"PID {holder.pid}" in text
         assert "Close the database in that process, or increase the IO manager's `busy_max_s`" in text
         with pytest.raises(DatabaseBusyError):
-            own.storage(busy_max_s=0.1).load_current_table(RELEASED)
+            own.create_storage(busy_max_s=0.1).load_current_table(RELEASED)
         release = threading.Timer(0.3, holder.communicate)
         release.start()
-        assert own.storage(busy_max_s=30.0).load_current_table(RELEASED) is not None
+        assert own.create_storage(busy_max_s=30.0).load_current_table(RELEASED) is not None
         release.join()
-    assert shown(own) == 1
+    assert read_current_value(own) == 1
 
 
 READER = """
@@ -225,7 +233,7 @@ print(sorted(seen))
 """
 
 
-def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
+def test_a_database_that_a_function_has_left_open_is_named(own: StudyDatabase) -> None:
     """Locks of files do not keep two engines of one process apart."""
     with open_duckdb(own.path, writes=True):
         pass
@@ -239,7 +247,9 @@ def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
 @pytest.mark.skipif(
     duckdb.__version__ < "1.4.1", reason="an older DuckDB starts an engine for each connection"
 )
-def test_one_engine_serves_all_connections_to_small_tables(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_engine_serves_all_connections_to_small_tables(
+    own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started, connect = list[object](), duckdb.connect
     monkeypatch.setattr(
         duckdb, "connect", lambda *args, **more: started.append(args) or connect(*args, **more)
@@ -255,12 +265,12 @@ def test_one_engine_serves_all_connections_to_small_tables(own: Own, monkeypatch
         assert len(started) == 2
 
 
-def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: Own) -> None:
-    made_often(node, own, 0)
+def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: StudyDatabase) -> None:
+    materialize_versions(node, own, 0)
     with subprocess.Popen(
         [sys.executable, "-c", READER, str(own.path), "6"], stdout=subprocess.PIPE, text=True
     ) as reader:
-        made_often(node, own, *range(1, 7))
+        materialize_versions(node, own, *range(1, 7))
         said, _ = reader.communicate(timeout=60)
     assert reader.returncode == 0, said
 
@@ -280,8 +290,8 @@ def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: O
         ("main", "x"),
     ],
 )
-def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) -> None:
-    storage, slot = own.storage(), AssetPartition(path, "it's; --")
+def test_whatever_an_asset_is_called_is_quoted(own: StudyDatabase, path: tuple[str, ...]) -> None:
+    storage, slot = own.create_storage(), AssetPartition(path, "it's; --")
     for _ in range(2):
         storage.require_valid_names(slot)
         storage.commit_version(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
@@ -289,9 +299,9 @@ def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) 
     assert kept is not None
     assert kept.digest == compute_table_digest(EVERY_TYPE)
     schema = "/".join(path[:-1]) or "main"
-    found = own.ask("SELECT schema_name, view_name FROM duckdb_views() WHERE NOT internal")
+    found = own.query("SELECT schema_name, view_name FROM duckdb_views() WHERE NOT internal")
     assert found == [(schema, path[-1])]
-    assert own.ask("SELECT count(*) FROM comity.versions") == [(2,)]
+    assert own.query("SELECT count(*) FROM comity.versions") == [(2,)]
 
 
 @pytest.mark.parametrize(
@@ -306,24 +316,24 @@ def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) 
         ("",),
     ],
 )
-def test_names_that_are_not_for_assets_are_refused(own: Own, path: tuple[str, ...]) -> None:
+def test_names_that_are_not_for_assets_are_refused(own: StudyDatabase, path: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
-        own.storage().require_valid_names(AssetPartition(path))
+        own.create_storage().require_valid_names(AssetPartition(path))
 
 
-def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: Own) -> None:
-    made_often(node, own, 1)
+def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: StudyDatabase) -> None:
+    materialize_versions(node, own, 1)
     with pytest.raises(ConfigError, match="DuckDB treats their names as identical"):
-        own.storage().require_valid_names(AssetPartition(("Released",)))
+        own.create_storage().require_valid_names(AssetPartition(("Released",)))
     # Also where it is noticed only when it is staged.
     with pytest.raises(ConfigError):
-        own.storage().stage(AssetPartition(("RELEASED",)), own.storage().prepare(EVERY_TYPE))
-    assert own.tables() == 1
+        own.create_storage().stage(AssetPartition(("RELEASED",)), own.create_storage().prepare(EVERY_TYPE))
+    assert own.count_version_tables() == 1
 
 
-def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
+def test_a_partition_that_cannot_be_shown_is_refused(own: StudyDatabase) -> None:
     with pytest.raises(ConfigError, match="cannot be used in a view"):
-        own.storage().require_valid_names(AssetPartition(("released",), "a\x00b"))
+        own.create_storage().require_valid_names(AssetPartition(("released",), "a\x00b"))
 
 
 @pytest.mark.parametrize(
@@ -357,15 +367,15 @@ def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) ->
         ]
 
 
-def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
-    storage = own.storage()
+def test_names_that_are_staged_are_told_apart_too(own: StudyDatabase) -> None:
+    storage = own.create_storage()
     staged = storage.stage(AssetPartition(("Released",)), storage.prepare(EVERY_TYPE))
     with pytest.raises(ConfigError, match="treats their names as identical"):
         storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
     storage.commit_version(AssetPartition(("Released",)), staged, b"{}")
     # A writer that ended long ago keeps nobody from its name.
     storage.stage(AssetPartition(("other",)), storage.prepare(EVERY_TYPE))
-    own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
+    own.execute("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
     storage.require_valid_names(AssetPartition(("Other",)))
 
 
@@ -373,29 +383,33 @@ def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
 
 
 @pytest.mark.parametrize("versions", [0, 1])
-def test_a_table_in_the_place_of_the_view_stops_the_write(node: FakeNode, own: Own, versions: int) -> None:
+def test_a_table_in_the_place_of_the_view_stops_the_write(
+    node: FakeNode, own: StudyDatabase, versions: int
+) -> None:
     own.path.parent.mkdir()
-    made_often(node, own, *range(versions))
-    own.do("DROP VIEW IF EXISTS released; CREATE TABLE released AS SELECT 7 AS mine")
-    result = materialize(node, returning(frame()), resources=own.resources())
-    assert "was not created by Comity. Drop or rename it" in failure(result, "released")[0]
-    assert len(node.actuations) == versions
-    assert own.ask("SELECT * FROM released") == [(7,)]
+    materialize_versions(node, own, *range(versions))
+    own.execute("DROP VIEW IF EXISTS released; CREATE TABLE released AS SELECT 7 AS mine")
+    result = materialize(node, define_returning_asset(build_frame()), resources=own.build_resources())
+    assert "was not created by Comity. Drop or rename it" in get_step_failure(result, "released")[0]
+    assert len(node.materializations) == versions
+    assert own.query("SELECT * FROM released") == [(7,)]
 
 
-def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_from_that(own: Own) -> None:
-    storage = own.storage()
+def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_from_that(
+    own: StudyDatabase,
+) -> None:
+    storage = own.create_storage()
     staged = storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
-    own.do("CREATE TABLE released AS SELECT 7 AS mine")
+    own.execute("CREATE TABLE released AS SELECT 7 AS mine")
     storage.commit_version(RELEASED, staged, b"{}")
     kept = storage.load_current_table(RELEASED)
     assert kept is not None
     assert kept.digest == staged.digest
-    assert own.ask("SELECT * FROM released") == [(7,)]
+    assert own.query("SELECT * FROM released") == [(7,)]
 
 
-def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(own: Own) -> None:
-    storage, slots = own.storage(), {name: AssetPartition(("released",), name) for name in "abc"}
+def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(own: StudyDatabase) -> None:
+    storage, slots = own.create_storage(), {name: AssetPartition(("released",), name) for name in "abc"}
 
     def make(name: str) -> str:
         staged = storage.stage(slots[name], storage.prepare(EVERY_TYPE))
@@ -403,26 +417,28 @@ def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(ow
         return staged.name
 
     dropped = make("a")
-    own.do(f"DROP TABLE comity_versions.{dropped}")
+    own.execute(f"DROP TABLE comity_versions.{dropped}")
     make("b")
     make("c")
     partitions = "SELECT DISTINCT comity_partition FROM released ORDER BY 1"
-    assert own.ask(partitions) == [("b",), ("c",)]
+    assert own.query(partitions) == [("b",), ("c",)]
     make("a")
-    assert own.ask(partitions) == [("a",), ("b",), ("c",)]
+    assert own.query(partitions) == [("a",), ("b",), ("c",)]
 
 
 @pytest.mark.parametrize("sql", ["DROP TABLE {}", "ALTER TABLE {} ADD COLUMN l INT[]", "UPDATE {} SET n = 7"])
-def test_a_changed_or_unreadable_version_is_not_put_back(node: FakeNode, own: Own, sql: str) -> None:
-    digests = made_often(node, own, 1, 2)
-    ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
-    own.do(sql.format(f"comity_versions.{old}"))
-    assert not own.storage().restore_version(RELEASED, digests[0])
-    assert shown(own) == 2
+def test_a_changed_or_unreadable_version_is_not_put_back(
+    node: FakeNode, own: StudyDatabase, sql: str
+) -> None:
+    digests = materialize_versions(node, own, 1, 2)
+    ((old,),) = own.query(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
+    own.execute(sql.format(f"comity_versions.{old}"))
+    assert not own.create_storage().restore_version(RELEASED, digests[0])
+    assert read_current_value(own) == 2
     # The node wants the one before back at each start after a rollback: that keeps nobody from writing.
     node.starts.append(lambda _: StartResponse("57" * 32, 1, put_back=digests[0]))
-    made_often(node, own, 3)
-    assert shown(own) == 3
+    materialize_versions(node, own, 3)
+    assert read_current_value(own) == 3
 
 
 # What is left on the disk
@@ -453,7 +469,7 @@ storage.stage(AssetPartition(("released",)), storage.prepare(pa.table({"name": [
 """
 
 
-def test_what_a_killed_writer_leaves_is_its_owners_alone(own: Own) -> None:
+def test_what_a_killed_writer_leaves_is_its_owners_alone(own: StudyDatabase) -> None:
     log = own.path.with_name("study.duckdb.wal")
     for _ in range(2):
         ended = subprocess.run([sys.executable, "-c", KILLED, str(own.path)], check=False)
@@ -474,7 +490,7 @@ def test_what_a_killed_writer_leaves_is_its_owners_alone(own: Own) -> None:
             assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [mode, mode]
 
 
-def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: Own) -> None:
+def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: StudyDatabase) -> None:
     with open_duckdb(own.path, writes=True):
         pass
     header = own.path.read_bytes()[:20]
@@ -482,7 +498,7 @@ def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: Own) -
     assert (header[8:12], int.from_bytes(header[12:], "little")) == (b"DUCK", 66)
 
 
-def test_a_full_disk_is_called_one(own: Own) -> None:
+def test_a_full_disk_is_called_one(own: StudyDatabase) -> None:
     class Full:
         """A connection whose disk is full: after the first error it refuses all but the end of its transaction."""
 
@@ -518,7 +534,7 @@ LOST = r"'v' has type .* without losing information\. Cast it to"
         "[1::UHUGEINT]",
     ],
 )
-def test_types_of_which_a_part_would_be_lost_are_refused(own: Own, value: str) -> None:
+def test_types_of_which_a_part_would_be_lost_are_refused(own: StudyDatabase, value: str) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT {value} AS v")
         connection.execute(
@@ -529,6 +545,6 @@ def test_types_of_which_a_part_would_be_lost_are_refused(own: Own, value: str) -
             convert_to_arrow(connection.table("t"))
         assert convert_to_arrow(connection.sql("SELECT {'BIT': 1, 'a': [1, 2]::INT[2]} AS v")).num_rows == 1
     with pytest.raises(UnwritableError, match=LOST):
-        own.storage().import_written_table(WrittenTable(own.scratch, "t"))
-    whole = own.storage().import_written_table(WrittenTable(own.scratch, "whole")).table
+        own.create_storage().import_written_table(WrittenTable(own.scratch, "t"))
+    whole = own.create_storage().import_written_table(WrittenTable(own.scratch, "whole")).table
     assert whole.column("v").to_pylist() == [-(2**127)]

@@ -28,8 +28,15 @@ from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import Exchange, FolderExchange
 from comity.steps.storage.exchange.settings import parse_shared_locations
 from comity.steps.storage.interfaces import FileError
-from s3_server import SECRET, all_contents, bucket, client, s3_server, set_versioning
-from sidecars import sidecar
+from s3_server import (
+    SECRET,
+    create_bucket,
+    create_s3_client,
+    read_all_object_versions,
+    run_s3_server,
+    set_versioning,
+)
+from sidecars import build_sidecar
 
 NAME = "clinic-north.example/released.parquet"
 LARGE = 1_000_000_000
@@ -42,18 +49,18 @@ class KilledError(Exception):
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[dict[str, Any]]:
-    with s3_server() as options:
+    with run_s3_server() as options:
         yield options
 
 
 @pytest.fixture
 def store(server: dict[str, Any], request: pytest.FixtureRequest) -> BucketExchange:
-    found = bucket(server, f"bucket-{abs(hash(request.node.name))}")
+    found = create_bucket(server, f"bucket-{abs(hash(request.node.name))}")
     return BucketExchange(found.address, found.options)
 
 
 def write(exchange: Exchange, number: int) -> None:
-    exchange.write(NAME, VERSIONS[number], sidecar(number, VERSIONS[number]))
+    exchange.write(NAME, VERSIONS[number], build_sidecar(number, VERSIONS[number]))
 
 
 def there(exchange: Exchange) -> int:
@@ -61,7 +68,7 @@ def there(exchange: Exchange) -> int:
     found = exchange.read(NAME, LARGE)
     assert found is not None
     number = VERSIONS.index(found[0].data)
-    assert found[1] == sidecar(number, VERSIONS[number])
+    assert found[1] == build_sidecar(number, VERSIONS[number])
     return number
 
 
@@ -100,7 +107,7 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
         ways: 2 if each call is lost once, and once only its answer. 1 without the latter.
     """
     ended, turn = False, 0
-    store.write(NAME, versions[0], sidecar(1, versions[0]))
+    store.write(NAME, versions[0], build_sidecar(1, versions[0]))
     while not ended:
         after, is_heard = divmod(turn, ways)
         turn += 1
@@ -108,7 +115,7 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
         before = store.read(NAME, LARGE)
         line.cut(after, is_heard=bool(is_heard))
         try:
-            store.write(NAME, new, sidecar(1 + turn, new))
+            store.write(NAME, new, build_sidecar(1 + turn, new))
             ended = True
         except FileError:
             pass
@@ -116,7 +123,7 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
         found = store.read(NAME, LARGE)
         assert found is not None
         assert before is not None
-        assert (found[0].data, found[1]) in ((new, sidecar(1 + turn, new)), (before[0].data, before[1]))
+        assert (found[0].data, found[1]) in ((new, build_sidecar(1 + turn, new)), (before[0].data, before[1]))
 
 
 @pytest.mark.slow
@@ -165,7 +172,7 @@ def test_a_folder_has_a_sidecar_for_its_bytes_wherever_a_writer_ends(
     assert there(shared) == 5
     # A reader of an earlier release finds the pair where it always was, and nothing is left over.
     assert (tmp_path / NAME).read_bytes() == VERSIONS[5]
-    assert (tmp_path / f"{NAME}.comity").read_bytes() == sidecar(5, VERSIONS[5])
+    assert (tmp_path / f"{NAME}.comity").read_bytes() == build_sidecar(5, VERSIONS[5])
 
 
 @pytest.mark.slow
@@ -196,7 +203,7 @@ def test_each_folder_is_listed_once_whatever_partners_put_there(
         f"clinic-north.example/{each}.parquet" for each in ("a b", "a%20b", "a+b", "данные/partition=%D0%B9")
     ]
     for name in names:
-        store.write(name, VERSIONS[1], sidecar(1, VERSIONS[1]))
+        store.write(name, VERSIONS[1], build_sidecar(1, VERSIONS[1]))
     files: Any = s3fs.S3FileSystem(use_listings_cache=False, **store.options)
     root = store.address.removeprefix("s3://")
     for key in ("/", "//x", "/clinic-north.example/", "/clinic-north.example//y.parquet.comity", "/empty/"):
@@ -266,7 +273,7 @@ def test_large_tables_travel_in_pieces_and_within_the_limit(
 ) -> None:
     monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
     data = bytes(range(256)) * 65_536
-    store.write(NAME, data, sidecar(1, data))
+    store.write(NAME, data, build_sidecar(1, data))
     found = store.read(NAME, len(data))
     assert found is not None
     assert found[0].data == data
@@ -280,7 +287,7 @@ def test_large_tables_travel_in_pieces_and_within_the_limit(
 def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
     """The file system of this machine keeps nothing in this process, as a server in it would."""
     store, data = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), bytes(64 * 1_048_576)
-    vouched = sidecar(1, data)
+    vouched = build_sidecar(1, data)
     tracemalloc.start()
     try:
         store.write(NAME, data, vouched)
@@ -362,16 +369,23 @@ def test_object_versions_and_unfinished_uploads_go_with_their_copy(store, server
     set_versioning(server, name)
     for number in (1, 1, 2, 3):
         write(store, number)
-    client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"earlier")
-    client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"later")
+    create_s3_client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"earlier")
+    create_s3_client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"later")
     for ending in ("", ".notes"):
-        client(server).call_s3(
+        create_s3_client(server).call_s3(
             "create_multipart_upload", Bucket=name, Key=f"study/{NAME}.versions/{FIRST}{ending}"
         )
     answering(monkeypatch)
     assert store.delete(NAME, [FIRST], with_sidecar=False) == [FIRST]
-    assert set(all_contents(server, name)) == {*VERSIONS[2:4], sidecar(3, VERSIONS[3]), b"earlier", b"later"}
-    assert [upload["Key"][-6:] for upload in client(server).list_multipart_uploads(name)] == [".notes"]
+    assert set(read_all_object_versions(server, name)) == {
+        *VERSIONS[2:4],
+        build_sidecar(3, VERSIONS[3]),
+        b"earlier",
+        b"later",
+    }
+    assert [upload["Key"][-6:] for upload in create_s3_client(server).list_multipart_uploads(name)] == [
+        ".notes"
+    ]
 
 
 def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monkeypatch):
@@ -409,9 +423,9 @@ def test_a_store_without_versions_confirms_a_deletion(name, status, is_signed):
         # A directory bucket lists only whole folders.
         return 400 if "uploads" in query and name != "plain" and not query["prefix"].endswith("/") else None
 
-    with s3_server(refusal) as options:
+    with run_s3_server(refusal) as options:
         options["config_kwargs"]["s3"] = {"disable_s3_express_session_auth": True, "addressing_style": "path"}
-        made = bucket(options, name)
+        made = create_bucket(options, name)
         store = BucketExchange(made.address, made.options)
         write(store, 1)
         with (

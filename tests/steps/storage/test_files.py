@@ -23,7 +23,7 @@ from comity.steps.storage.disk.asset_folder import (
 from comity.steps.storage.disk.file_names import parse_asset_file_path
 from comity.steps.storage.disk.local_paths import require_writable_path
 from comity.steps.storage.interfaces import FileError
-from sidecars import sidecar
+from sidecars import build_sidecar
 
 ROOT = Path("/data")
 PLACE = AssetFolder(ROOT, shared=False)
@@ -94,7 +94,7 @@ def rights(path: Path) -> tuple[int, int, int]:
 def put(place: AssetFolder, path: Path, number: int) -> None:
     staged, lock = place.stage(path, bytes([number]))
     assert stat.S_IMODE(staged.stat().st_mode) & 0o007 == 0
-    assert place.commit_version(path, staged, sidecar(number))
+    assert place.commit_version(path, staged, build_sidecar(number))
     lock.release()
 
 

@@ -28,7 +28,7 @@ from comity.steps.tables.data_frames import (
 )
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import write_large_parquet
-from frame_cases import FRAMES, STAYS, UNNAMED, assert_same
+from frame_cases import FRAMES, STAYS, UNNAMED_INDEX_FRAMES, assert_frames_identical
 
 FREE = PermittedOutput("clinic.example/released", "", "execute", [], True)
 NO_IDS = replace(FREE, mode="restrict", all_columns=False, withheld_keys=compute_column_key("id").hex())
@@ -48,13 +48,13 @@ def dump(data):
     return f"{table} {table.schema.metadata}"
 
 
-@pytest.mark.parametrize("name", FRAMES | UNNAMED)
+@pytest.mark.parametrize("name", FRAMES | UNNAMED_INDEX_FRAMES)
 def test_a_frame_round_trips(name):
-    frame = (FRAMES | UNNAMED)[name]
+    frame = (FRAMES | UNNAMED_INDEX_FRAMES)[name]
     data, table, batched = write(frame), convert_to_arrow(frame), io.BytesIO()
-    assert_same(read(data), frame)
-    assert_same(convert_to_kind(snapshot_table(frame), PANDAS), frame)
-    assert_same(read(write(read(data, ARROW))), frame)
+    assert_frames_identical(read(data), frame)
+    assert_frames_identical(convert_to_kind(snapshot_table(frame), PANDAS), frame)
+    assert_frames_identical(read(write(read(data, ARROW))), frame)
     assert len(read(data, RELATION)) == len(frame)
     assert len(read(data, POLARS)) == len(frame)
     write_large_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), batched)
@@ -67,7 +67,7 @@ def test_a_frame_can_be_restricted(name):
     actual = read(write(frame, NO_IDS))
     assert (list(actual.index), list(actual.columns)) == (list(frame.index), list(frame.columns))
     assert actual.astype(str).to_numpy().tolist() == frame.astype(str).to_numpy().tolist()
-    assert_same(restrict_table(frame, NO_IDS, preserve_type=True).value, frame)
+    assert_frames_identical(restrict_table(frame, NO_IDS, preserve_type=True).value, frame)
 
 
 def test_pandas_itself_reads_the_flat_table():
@@ -107,7 +107,7 @@ def test_lists_of_enums_round_trip():
 def test_partitions_with_different_labels_and_categories_are_joined():
     frames = [pd.DataFrame({year: [1.0], "grade": pd.Categorical([year])}) for year in (2024, 2025)]
     tables = [parse_table(write(frame), "parquet", as_arrow=True) for frame in frames]
-    assert_same(
+    assert_frames_identical(
         RequestedTableType.from_annotation(pd.DataFrame, None).combine_partitions(tables),
         pd.concat(frames, ignore_index=True),
     )
@@ -119,7 +119,7 @@ def test_withheld_levels_and_labels_are_not_written():
     for value in (frame, read(write(frame), ARROW)):
         data = write(value, replace(FREE, columns=["ward", "days"]))
         assert str(SECRET) not in dump(data)
-        assert_same(read(data), STAYS.set_index("ward")[["days"]])
+        assert_frames_identical(read(data), STAYS.set_index("ward")[["days"]])
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_an_export_has_no_pii_in_its_index_or_unused_categories():
 @pytest.mark.parametrize(
     "frame",
     [
-        *UNNAMED.values(),
+        *UNNAMED_INDEX_FRAMES.values(),
         STAYS.assign(id=SECRET).pivot_table("days", "ward", "id"),
         STAYS.assign(id=SECRET).groupby("ward").agg({"id": ["first"]}),
     ],
@@ -176,7 +176,9 @@ def test_invalid_metadata_changes_no_name_or_value(key):
         *({"n": {"categories": listed}} for listed in categories),
     ]
     for text in (b"\xff", b"[]", b'{"n":{"x":' + b"[" * 100_000, *map(json.dumps, documents)):
-        assert_same(convert_to_kind(table.replace_schema_metadata({key: text}), PANDAS), table.to_pandas())
+        assert_frames_identical(
+            convert_to_kind(table.replace_schema_metadata({key: text}), PANDAS), table.to_pandas()
+        )
 
 
 def test_a_dictionary_counts_once_against_the_size_limit():
@@ -184,6 +186,6 @@ def test_a_dictionary_counts_once_against_the_size_limit():
         {"n.label": pd.Categorical.from_codes(np.arange(200_000) % 999, [f"{n:01000}" for n in range(999)])}
     )
     data = write(frame := frame.assign(n=1))
-    assert_same(read(data), frame)
+    assert_frames_identical(read(data), frame)
     with pytest.raises(UnwritableError, match="partner_bytes_max"):
         parse_table(write(frame[:999]), "parquet", as_arrow=True, bounds=ReadLimits(500_000))

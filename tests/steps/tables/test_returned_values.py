@@ -26,8 +26,8 @@ from comity.steps.enforcement import restriction
 from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
 from comity.steps.tables.data_frames import ARROW, RequestedTableType
 from comity.steps.tables.formats import FileFormat, UnwritableError
-from dagster_runs import failure, materialize
-from fake_node import FakeNode, execute, restricted
+from dagster_runs import get_step_failure, materialize
+from fake_node import FakeNode, decide_execute, make_restrict_decider
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -417,7 +417,7 @@ def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOMan
 
     checks: Any = [looked_at]
     result = materialize(node, released, matched, *checks, resources={"io_manager": manager})
-    assert result.success, failure(result, "matched")
+    assert result.success, get_step_failure(result, "matched")
     pd.testing.assert_frame_equal(seen[0], seen[1])
     return seen[0]
 
@@ -431,7 +431,7 @@ def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Pa
         else GovernedFilesIOManager(base=str(tmp_path), format=store)
     )
     frame = pd.DataFrame({"patient": pd.array([ID, None], "Int64"), "n": [1, 2], "note": [None, None]})
-    for decide in (execute, restricted(["patient", "n", "note"])):
+    for decide in (decide_execute, make_restrict_decider(["patient", "n", "note"])):
         node.otherwise = decide
         seen = passed_on(node, frame, manager)
         assert seen["patient"].tolist() == [ID, pd.NA]
@@ -448,12 +448,14 @@ def test_unnamed_ids_in_an_index_stop_the_write_of_every_store(node: FakeNode, t
     def prices() -> pd.DataFrame:
         return frame
 
-    node.otherwise = execute
+    node.otherwise = decide_execute
     for manager in (
         GovernedFilesIOManager(base=str(tmp_path / "files")),
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb")),
     ):
-        text, metadata = failure(materialize(node, prices, resources={"io_manager": manager}), "prices")
+        text, metadata = get_step_failure(
+            materialize(node, prices, resources={"io_manager": manager}), "prices"
+        )
         assert "reset_index()" in text
         assert metadata["comity/causes"][0]["code"] == "index_named"
-    assert (node.actuations, list(tmp_path.iterdir())) == ([], [])
+    assert (node.materializations, list(tmp_path.iterdir())) == ([], [])

@@ -39,8 +39,8 @@ class Warehouse:
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
         """Run and commit statements, in which `{s}` is the schema. Returns the rows of the last one."""
         with connect_engine(self.connection, "the test") as engine, engine.open_transaction(writes=True):
-            found = [engine.run(each.replace("{s}", self.schema)) for each in statements]
-        return found[-1]
+            results = [engine.run(each.replace("{s}", self.schema)) for each in statements]
+        return results[-1]
 
     def rows(self, name: str) -> list[tuple[Any, ...]]:
         return sorted(map(tuple, self.run(f"select * from {{s}}.{name}")), key=repr)
@@ -54,23 +54,23 @@ class Warehouse:
 
 
 @cache
-def _started(dialect: str) -> Warehouse:
+def _start_engine(dialect: str) -> Warehouse:
     return _running.enter_context(importlib.import_module(f"{__name__}.{dialect}").started())
 
 
-def warehouse_of(dialect: str) -> Warehouse:
+def create_warehouse(dialect: str) -> Warehouse:
     """A new schema in an engine. The engine starts once in each process."""
-    new = replace(_started(dialect), schema=f"test{next(_numbers)}")
+    new = replace(_start_engine(dialect), schema=f"test{next(_numbers)}")
     new.run("create schema {s}")
     return new
 
 
-def stop_all() -> None:
-    _started.cache_clear()
+def stop_all_engines() -> None:
+    _start_engine.cache_clear()
     _running.close()
 
 
-def in_engines(*dialects: str) -> Iterator[Any]:
+def parametrize_engines(*dialects: str) -> Iterator[Any]:
     """Parameters for tests. Only DuckDB is quick, and one worker runs all tests of another engine."""
     for dialect in dialects:
         marks = () if dialect == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(dialect))

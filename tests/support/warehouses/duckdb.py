@@ -10,5 +10,5 @@ from warehouses import Warehouse
 @contextmanager
 def started():
     duckdb = importlib.import_module("duckdb")
-    with tempfile.TemporaryDirectory() as folder, duckdb.connect(f"{folder}/warehouse.duckdb") as kept:
-        yield Warehouse("duckdb", kept.cursor)
+    with tempfile.TemporaryDirectory() as folder, duckdb.connect(f"{folder}/warehouse.duckdb") as connection:
+        yield Warehouse("duckdb", connection.cursor)

@@ -4,11 +4,11 @@ from contextlib import closing, contextmanager
 
 import psycopg2
 
-from postgresql import postgresql
+from postgresql_server import run_postgresql
 from warehouses import Warehouse
 
 
 @contextmanager
 def started():
-    with postgresql("Europe/Oslo") as url:
+    with run_postgresql("Europe/Oslo") as url:
         yield Warehouse("postgresql", lambda: closing(psycopg2.connect(url.replace("+psycopg2", ""))))

@@ -11,7 +11,7 @@ import pytest
 
 from warehouses import Warehouse
 
-_QUICK = (
+_FAST_START_JVM_OPTIONS = (
     "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xss4m"
     " -XX:+IgnoreUnrecognizedVMOptions -XX:+UseTransparentHugePages -XX:MetaspaceSize=256m"
     " -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
@@ -20,12 +20,12 @@ _QUICK = (
 
 
 @contextmanager
-def session(folder: str, settings=()):
+def run_spark_session(folder: str, settings=()):
     """A session that keeps all its files in a folder. Its processes end with the block."""
     pyspark = importlib.import_module("pyspark")
-    java = os.environ.get("COMITY_TEST_JAVA", _QUICK)
+    java = os.environ.get("COMITY_TEST_JAVA", _FAST_START_JVM_OPTIONS)
     # Two tasks run at once, outside of the driver. A second executor process costs 20 s of CPU time.
-    executors = 2 if java != _QUICK or os.environ.get("COMITY_THOROUGH") == "1" else 1
+    executors = 2 if java != _FAST_START_JVM_OPTIONS or os.environ.get("COMITY_THOROUGH") == "1" else 1
     home = Path(folder, "home")
     home.mkdir(exist_ok=True)
     # Workers write below Spark's home. Without its archive of PySpark, they import the compiled package.
@@ -38,7 +38,7 @@ def session(folder: str, settings=()):
         "SPARK_LOCAL_HOSTNAME": "127.0.0.1",
         "SPARK_LOCAL_DIRS": f"{folder}/local",
         "SPARK_SCALA_VERSION": "2.13",
-        "SPARK_LAUNCHER_OPTS": _QUICK,
+        "SPARK_LAUNCHER_OPTS": _FAST_START_JVM_OPTIONS,
         "PYSPARK_PYTHON": sys.executable,
     }
     options = {
@@ -78,5 +78,5 @@ def session(folder: str, settings=()):
 
 @contextmanager
 def started():
-    with tempfile.TemporaryDirectory() as folder, session(folder) as spark:
+    with tempfile.TemporaryDirectory() as folder, run_spark_session(folder) as spark:
         yield Warehouse("spark", lambda: spark)

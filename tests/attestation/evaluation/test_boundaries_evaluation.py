@@ -1,0 +1,408 @@
+"""The edges of the judgement: each condition of its steps alone, each time to the second, each bound to the last."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from altered_records import with_body_changes, with_header_changes
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.evaluation.evaluation_context import EvaluationFault, GroupTrace
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup, ScopeEpoch
+from comity.protocol.bodies.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.limits import (
+    ADVERSE_PER_VOTE_MAX,
+    LEASE_S,
+    OWNERS_MAX,
+    STATE_ENTRIES_MAX,
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_AHEAD_S,
+)
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
+from lineage_scenarios import obtain_permit
+from memory_coalition import INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, MemoryCoalition, build_policy_body
+from vote_scenario import VoteScenario
+
+OTHER = sha256(b"another")
+
+
+@pytest.fixture
+def asked() -> VoteScenario:
+    return VoteScenario()
+
+
+# Step 1
+
+
+def test_what_fits_executes(asked: VoteScenario) -> None:
+    (judgement,) = asked.evaluate().classes
+    assert judgement.outcome.mode is OutcomeKind.EXECUTE
+    assert judgement.outcome.causes == ()
+
+
+@pytest.mark.mostly_slow(2)
+@pytest.mark.parametrize(
+    ("of", "alter", "code"),
+    [
+        ("ask", lambda r: with_body_changes(r, intent=OTHER), "ask_not_the_requesters"),
+        ("ask", lambda r: with_header_changes(r, member=SOUTH), "ask_not_the_requesters"),
+        (
+            "ask",
+            lambda r: with_body_changes(r, epochs=(ScopeEpoch(OTHER, r.body.epochs[0].epoch),)),
+            "scope_wrong",
+        ),
+        (
+            "ask",
+            lambda r: with_body_changes(r, epochs=(ScopeEpoch(r.body.epochs[0].scope, OTHER),)),
+            "scope_wrong",
+        ),
+        ("ask", lambda r: with_body_changes(r, epochs=r.body.epochs * 2), "scope_wrong"),
+        ("ask", lambda r: with_header_changes(r, coalition=OTHER), "record_foreign"),
+        ("intent", lambda r: with_header_changes(r, coalition=OTHER), "record_foreign"),
+        ("ask", lambda r: replace(r, role="subject"), "record_foreign"),
+        ("intent", lambda r: replace(r, role="organization"), "record_foreign"),
+        ("ask", lambda r: with_header_changes(r, member="gone.example"), "not_a_member"),
+        ("intent", lambda r: with_header_changes(r, member="gone.example"), "not_a_member"),
+        ("ask", lambda r: replace(r, root_key=OTHER), "node_key_not_in_force"),
+        ("intent", lambda r: replace(r, root_key=OTHER), "node_key_not_in_force"),
+        ("ask", lambda r: replace(r, valid_until=START), "node_key_not_in_force"),
+        ("intent", lambda r: replace(r, valid_until=START), "node_key_not_in_force"),
+        ("intent", lambda r: replace(r, valid_from=START + 1), "node_key_not_in_force"),
+        ("intent", lambda r: replace(r, valid_from=START, valid_until=START + 1), None),
+        ("intent", lambda r: with_body_changes(r, expires=START), "intent_expired"),
+        ("intent", lambda r: with_body_changes(r, expires=START + 1), None),
+        ("intent", lambda r: with_header_changes(r, at=START - VOTE_REQUEST_AGE_S_MAX), None),
+        ("intent", lambda r: with_header_changes(r, at=START - VOTE_REQUEST_AGE_S_MAX - 1), "intent_expired"),
+        ("intent", lambda r: with_header_changes(r, at=START + VOTE_REQUEST_AHEAD_S), None),
+        ("intent", lambda r: with_header_changes(r, at=START + VOTE_REQUEST_AHEAD_S + 1), "intent_early"),
+        ("ask", lambda r: with_header_changes(r, realm="preview/x"), "realm_mixed"),
+    ],
+)
+def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
+    asked: VoteScenario,
+    of: str,
+    alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]],
+    code: str | None,
+) -> None:
+    altered: dict[str, Any] = {of: alter(getattr(asked, of))}
+    found = asked.evaluate(**altered).classes[0].outcome
+    if code is None:
+        assert found.mode is OutcomeKind.EXECUTE
+    else:
+        assert found.mode is OutcomeKind.REFUSE
+        assert code in {cause.code for cause in found.causes}
+
+
+def test_an_intent_that_was_taken_back_or_reported_is_refused(asked: VoteScenario) -> None:
+    back = asked.institute.revoke(asked.intent.id)
+    assert "intent_revoked" in asked.evaluate_cause_codes([back])
+    said = asked.institute.observe(asked.intent.id, "failed")
+    assert asked.evaluate_cause_codes([said]) == {"observation_failed"}
+
+
+@pytest.mark.parametrize(("count", "many"), [(ADVERSE_PER_VOTE_MAX - 1, False), (ADVERSE_PER_VOTE_MAX, True)])
+def test_more_against_it_than_a_vote_names_refuses(asked: VoteScenario, count: int, *, many: bool) -> None:
+    junk = [asked.institute.credential(f"operator/{n}") for n in range(count)]
+    asked.relied += junk
+    body = Revocation(salt=NO_SALT, reason="key_lost")
+    back = [
+        asked.institute.owner.create_record("revocation", body, START, subject=(record.id,))
+        for record in junk
+    ]
+    assert ("adverse_many" in asked.evaluate_cause_codes(back)) == many
+    assert len(asked.evaluate(back).adverse) == count
+
+
+# Step 2
+
+
+def test_a_credential_that_was_never_named_is_missing_and_not_revoked(asked: VoteScenario) -> None:
+    asked.relied = []
+    assert "credential_missing" in asked.evaluate_cause_codes()
+    assert "credential_revoked" not in asked.evaluate_cause_codes()
+    assert asked.evaluate_trace().bundles == ()
+
+
+def test_approvals_are_read_only_beside_a_sound_chain() -> None:
+    asked = VoteScenario("pooled")
+    asked.relied = [asked.institute.approve("automation/main", asked.intent.record)]
+    assert "credential_missing" in asked.evaluate_cause_codes()
+    assert "approval_not_counted" not in asked.evaluate_cause_codes()
+    assert asked.evaluate_trace().approvals == ()
+
+
+def test_the_requester_is_the_credentials_subject_and_of_the_intents_member(asked: VoteScenario) -> None:
+    another = with_body_changes(asked.intent, requester=f"spiffe://{INSTITUTE}/operator/else")
+    assert "requester_wrong" in asked.evaluate_cause_codes(intent=another)
+    south = asked.world[SOUTH].credential("automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",))
+    asked.relied = [south]
+    lent = with_body_changes(asked.intent, requester=f"spiffe://{SOUTH}/automation/lent", credential=south.id)
+    assert "requester_wrong" in asked.evaluate_cause_codes(intent=lent)
+
+
+# Steps 5 and 6
+
+
+@pytest.mark.parametrize(
+    ("groups", "codes"),
+    [
+        (
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"), OutputPartition(1, "y"))),),
+            [set[str]()],
+        ),
+        (
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"), OutputPartition(2, "x"))),),
+            [{"item_twice"}],
+        ),
+        (
+            tuple(PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1, "x"),)) for _ in range(2)),
+            [set[str](), {"item_twice"}],
+        ),
+        (
+            tuple(PartitionGroup(f"{INSTITUTE}/plain/{a}", (OutputPartition(1, "x"),)) for a in "ab"),
+            [set[str](), set[str]()],
+        ),
+        (
+            (PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1),), columns=("c", "d", "c")),),
+            [{"column_twice"}],
+        ),
+        ((PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1),), columns=("c", "d")),), [set[str]()]),
+    ],
+)
+def test_each_item_and_column_is_asked_for_once(
+    groups: tuple[PartitionGroup, ...], codes: list[set[str]]
+) -> None:
+    asked = VoteScenario(groups=groups)
+    assert [asked.evaluate_cause_codes(index=i) for i in range(len(groups))] == codes
+
+
+class Inputs:
+    """Actuations of the institute with their certificates, under governance states of one's own choosing."""
+
+    def __init__(self, count: int) -> None:
+        self.world = MemoryCoalition()
+        self.institute = self.world[INSTITUTE]
+        self.ids: list[bytes] = []
+        self.records: dict[bytes, VerifiedRecord[Any]] = {}
+        for number in range(count):
+            intent = self.institute.intent(f"plain/in-{number}", run=f"in-{number}")
+            made = self.institute.record_materialization(obtain_permit(self.world, intent))
+            body = self.held(made.id).body
+            permit = self.held(body.permit)
+            for record_id in (made.id, body.permit, body.intent, body.start, *permit.body.votes):
+                self.records[record_id] = self.held(record_id)
+            self.ids.append(made.id)
+
+    def held(self, record_id: bytes) -> VerifiedRecord[Any]:
+        record = self.institute.holdings.get(record_id)
+        assert record is not None
+        return record
+
+    def govern(self, number: int, **changes: Any) -> None:
+        """Let the voters have said something else of the state, and the writer with them."""
+        actuation = self.records[self.ids[number]]
+        before = actuation.header.governance
+        assert before is not None
+        state: GovernanceState = msgspec.structs.replace(before, **changes)
+        permit = self.records[actuation.body.permit]
+        for vote_id in permit.body.votes:
+            (judgement,) = self.records[vote_id].body.judgements
+            said = msgspec.structs.replace(judgement, state=state)
+            self.records[vote_id] = with_body_changes(self.records[vote_id], judgements=(said,))
+        (claim,) = permit.body.claims
+        self.records[permit.id] = with_body_changes(
+            permit, claims=(msgspec.structs.replace(claim, state=state),)
+        )
+        self.records[actuation.id] = with_header_changes(actuation, governance=state, realm=state.realm)
+
+    def judged(self, *numbers: int, groups: tuple[PartitionGroup, ...] | None = None) -> GroupTrace:
+        inputs = tuple(self.ids[n] for n in numbers)
+        asked = VoteScenario("plain/out", world=self.world, inputs=inputs, groups=groups)
+        case = asked.build_context()
+        return asked.evaluate_trace(relied={**case.dependency_records, **self.records})
+
+
+def codes_of(working: GroupTrace) -> set[str]:
+    return {cause.code for cause in working.judgement.outcome.causes}
+
+
+def names(count: int, start: int = 0) -> tuple[str, ...]:
+    return tuple(f"m{n:03}.example" for n in range(start, start + count))
+
+
+def test_owners_are_as_many_as_a_state_can_name() -> None:
+    inputs = Inputs(1)
+    inputs.govern(0, owners=names(OWNERS_MAX - 1))
+    fits = inputs.judged(0)
+    assert "owners_many" not in codes_of(fits)
+    assert len(fits.judgement.state.owners) == OWNERS_MAX
+    inputs.govern(0, owners=names(OWNERS_MAX))
+    many = inputs.judged(0)
+    assert "owners_many" in codes_of(many)
+    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
+    assert len(many.judgement.state.owners) == OWNERS_MAX
+
+
+@pytest.mark.parametrize("field", ["data_classes", "restrictions"])
+def test_terms_are_as_many_as_a_state_can_name(field: str) -> None:
+    inputs = Inputs(2)
+    terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(STATE_ENTRIES_MAX + 1))
+    if field == "restrictions":
+        terms = tuple(Obligation(code=f"term_{n:03}") for n in range(STATE_ENTRIES_MAX + 1))
+    inputs.govern(0, **{field: terms[: STATE_ENTRIES_MAX - 1]})
+    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 : STATE_ENTRIES_MAX]})
+    fits = inputs.judged(0, 1)
+    assert "classes_many" not in codes_of(fits)
+    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 :]})
+    many = inputs.judged(0, 1)
+    assert "classes_many" in codes_of(many)
+    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
+    assert len(getattr(many.judgement.state, field)) <= STATE_ENTRIES_MAX
+
+
+def test_items_of_one_class_have_inputs_alike() -> None:
+    """All or none, and of one governance; which ones is left to each item."""
+    inputs = Inputs(3)
+    inputs.govern(2, owners=(INSTITUTE, NORTH))
+    one, two, other = inputs.ids
+
+    def mixed(*items: tuple[bytes, ...]) -> bool:
+        listed = tuple(OutputPartition(1, str(n), inputs=ids) for n, ids in enumerate(items))
+        return "class_mixed" in codes_of(
+            inputs.judged(groups=(PartitionGroup(f"{INSTITUTE}/plain/out", listed),))
+        )
+
+    state = inputs.records[one].header.governance
+    assert state is not None
+    inputs.govern(1, **msgspec.structs.asdict(state))
+    assert not mixed((one,), (two,))
+    assert not mixed((one,), (one, two))
+    assert not mixed((), ())
+    assert not mixed((one,))
+    assert mixed((one,), ())
+    assert mixed((one,), (other,))
+    assert mixed((one,), (one, other))
+
+
+# Steps 7 and 8
+
+
+@pytest.mark.parametrize(("least", "low"), [(0, False), (600_000, False), (600_001, True)])
+def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
+    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(weight_min=least)))
+    outcome = asked.evaluate().classes[0].outcome
+    assert ("weight_low" in {cause.code for cause in outcome.causes}) == low
+    assert [need.parameters for need in outcome.needs] == ([{"weight": least}] if low else [])
+    assert outcome.mode is (OutcomeKind.DEFER if low else OutcomeKind.EXECUTE)
+
+
+@pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
+def test_of_several_least_weights_the_greatest_is_reached(
+    asked: VoteScenario, leasts: tuple[int, ...]
+) -> None:
+    case = asked.build_context()
+    (bundle,) = case.governance.policies
+    bundles = tuple(
+        replace(bundle, policy=msgspec.structs.replace(bundle.policy, weight_min=least)) for least in leasts
+    )
+    outcome = asked.evaluate(governance=replace(case.governance, policies=bundles)).classes[0].outcome
+    assert [need.parameters for need in outcome.needs] == [{"weight": 700_000}]
+
+
+def test_a_note_on_an_approval_is_told_only_where_something_is_lacking() -> None:
+    for asset, told in (("plain/a", False), ("pooled", True)):
+        asked = VoteScenario(asset)
+        approval = asked.institute.approve("automation/main", asked.intent.record)
+        asked.relied.append(approval)
+        assert ("approval_not_counted" in asked.evaluate_cause_codes()) == told
+
+
+ERRS = """
+@id("errs") @mode("refuse") @reason("errs") forbid(principal, action == Action::"materialize", resource is Asset)
+when { context.weight * 9223372036854775807 > 0 };
+"""
+
+
+def test_a_rule_that_errs_is_a_fault_of_the_whole() -> None:
+    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(RULES + ERRS)))
+    assert isinstance(evaluate_vote_request(asked.build_context()), EvaluationFault)
+
+
+def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
+    """A newer owner policy whose rules err: who holds it abstains."""
+    inputs = Inputs(1)
+    asked = VoteScenario("plain/out", world=inputs.world, inputs=tuple(inputs.ids))
+    old = inputs.institute.owner_policy(1)
+    rules = '@id("ok") permit(principal, action, resource);' + ERRS
+    new = inputs.institute.owner_policy(2, rules=rules)
+    asked.relied.append(old)
+    relied = {**asked.build_context().dependency_records, **inputs.records}
+    assert not isinstance(evaluate_vote_request(asked.build_context(relied=relied)), EvaluationFault)
+    assert isinstance(evaluate_vote_request(asked.build_context([new], relied=relied)), EvaluationFault)
+
+
+def test_nothing_is_fresh_in_this_version() -> None:
+    rule = """
+    @id("stale") @mode("refuse") @reason("evidence_fresh")
+    forbid(principal, action == Action::"materialize", resource is Asset) when { context.fresh };
+    """
+    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(RULES + rule)))
+    asked.relied.append(asked.institute.evidence(asked.intent.record))
+    assert asked.evaluate_cause_codes() == set()
+
+
+# The end of a vote
+
+
+def ends(asked: VoteScenario, *records: SignedRecord) -> int:
+    asked.relied += records
+    return asked.evaluate().expires - START
+
+
+def test_a_vote_ends_with_the_first_thing_that_it_may_rest_on() -> None:
+    assert ends(VoteScenario()) == LEASE_S
+    asked = VoteScenario()
+    assert asked.evaluate(intent=with_body_changes(asked.intent, expires=START + 7)).expires == START + 7
+    assert asked.evaluate(intent=replace(asked.intent, valid_until=START + 6)).expires == START + 6
+
+
+@pytest.mark.mostly_slow(18)
+@pytest.mark.parametrize("end", [1, 50, LEASE_S - 1])
+@pytest.mark.parametrize(
+    "kind", ["credential", "launch_ticket", "observation", "reference_values", "transition", "owner_policy"]
+)
+def test_a_vote_ends_with_each_kind_that_ends(kind: str, end: int) -> None:
+    """Whether it is used or not; what has ended at t, or has no end, shortens nothing."""
+    for until, expected in ((START + end, end), (START, LEASE_S)):
+        asked = VoteScenario()
+        record = ending(asked, kind, until)
+        assert ends(asked, record) == expected
+
+
+def ending(asked: VoteScenario, kind: str, until: int) -> SignedRecord:
+    institute = asked.institute
+    if kind == "credential":
+        return institute.credential("operator/short", not_after=until)
+    if kind == "launch_ticket":
+        return institute.ticket("automation/main", ["plain/a"], not_after=until)
+    if kind == "observation":
+        body = Observation(salt=NO_SALT, claim="check", not_after=until)
+        return institute.node.create_record("observation", body, START, subject=(OTHER,), outcome="passed")
+    if kind == "reference_values":
+        return institute.owner.create_record(
+            "reference_values", ReferenceValues(salt=NO_SALT, not_after=until), START
+        )
+    if kind == "transition":
+        return institute.transition(f"{INSTITUTE}/plain/else", not_after=until)
+    consents = (Consent("a", "standing", START + YEAR), Consent("b", "standing", until))
+    policy = OwnerPolicy(salt=NO_SALT, consents=consents)
+    return institute.owner.create_record("owner_policy", policy, START, name="owner")

@@ -1,0 +1,381 @@
+"""Classes follow a column into what is made from it. Only a policy or the owners lower them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
+from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
+from comity.attestation.state_machines.vote_request_records import gather_supporting_records
+from comity.protocol.bodies.execution import (
+    ColumnAnnotation,
+    Content,
+    GroupEvaluation,
+    OutputPartition,
+    PartitionGroup,
+)
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind, convert_ranges_to_indices
+from comity.protocol.decision_inputs.column_classes import compute_column_key, drop_withheld_columns
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation
+from comity.protocol.serialization.identifiers import sha256
+from lineage_scenarios import copy_execution_records, obtain_permit
+from memory_coalition import INSTITUTE, NORTH, START, MemoryCoalition, build_policy_body
+
+BASE = '@id("base") permit(principal, action, resource);\n'
+RULES = f"""{BASE}
+@id("stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when {{ resource.column_class == "personal" }};
+@id("unclassed") @mode("restrict") @reason("not_classed")
+forbid(principal, action == Action::"include", resource in DataClass::"strict")
+when {{ resource.column_class == "" }};
+"""
+WIDE = tuple(f"question {number}" for number in range(3_000))
+WITHOUT = Obligation("without_class", {"class": "personal"})
+
+
+def entry(name: str, data_class: str = "internal", /, **columns: str) -> AssetRule:
+    return AssetRule(f"*/{name}", data_class, tuple(ColumnClass(*each) for each in columns.items()))
+
+
+ENTRIES = (
+    entry("patients", name="personal", phone="personal", note="free_text", time="plain"),
+    entry("staff", note="personal", team="plain"),
+    entry("lowered", "outgoing", name="plain", time="plain"),
+    entry("out/**", "outgoing"),
+    entry("strict", "strict"),
+)
+
+
+class Clinic:
+    """A clinic that has made `patients`, and an institute."""
+
+    def __init__(self, *more: AssetRule, edition: Edition = Edition.THIRD) -> None:
+        self.policy = build_policy_body(RULES, assets=(*more, *ENTRIES, entry("**")))
+        self.world = MemoryCoalition((NORTH, INSTITUTE), self.policy, edition=edition)
+        self.runs = 0
+        self.patients = self.make("patients", ("name", "phone", "note", "time"))
+
+    def intent(self, *groups: PartitionGroup) -> Any:
+        self.runs += 1
+        return self.world[groups[0].asset.partition("/")[0]].intent(groups=groups, run=str(self.runs))
+
+    def make(self, *arguments: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
+        intent = self.intent(output(*arguments, **more))
+        content = {} if has is None else {"content": Content(sha256(b""), 1, "text/csv", columns=tuple(has))}
+        made = self.world[intent.header.member].record_materialization(
+            obtain_permit(self.world, intent), **content
+        )
+        copy_execution_records(self.world, NORTH, INSTITUTE)
+        return made.id
+
+    def judged(self, *groups: PartitionGroup) -> tuple[GroupEvaluation, ...]:
+        return next(iter(self.world.decide(self.intent(*groups)).votes.values())).body.judgements
+
+    def kept(self, *arguments: Any, **more: Any) -> list[str]:
+        group = output(*arguments, **more)
+        return kept(group, self.judged(group)[0])
+
+    def case(self, group: PartitionGroup) -> Any:
+        tracked = self.world.decide(self.intent(group))
+        holdings = self.world[tracked.intent.member].holdings
+        relied = gather_supporting_records(tracked.intent, holdings, START, ()).to_dict()
+        return build_evaluation_context(
+            holdings.get_governance(), holdings, tracked.intent, tracked.ask, relied
+        )
+
+
+def output(
+    name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any
+) -> PartitionGroup:
+    return PartitionGroup(
+        f"{by}/{name}", (OutputPartition(generation=1),), tuple(columns), tuple(sorted(inputs)), **more
+    )
+
+
+def kept(group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
+    return [group.columns[i] for i in sorted(convert_ranges_to_indices(judged.outcome.extent.columns))]
+
+
+def under(case: Any, *policies: Any) -> GroupEvaluation:
+    edition = case.governance.edition
+    bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
+    return evaluate_vote_request(
+        replace(case, governance=replace(case.governance, policies=bundles))
+    ).classes[0]
+
+
+@pytest.fixture
+def clinic() -> Clinic:
+    return Clinic()
+
+
+@pytest.mark.slow
+def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_where(clinic: Clinic) -> None:
+    made = clinic.patients
+    for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
+        made = clinic.make(name, (column, "time"), made)
+    group = output("out/x", ("name", "phone", "time"), made)
+    (judged,) = clinic.judged(group)
+    # No table on the way had `phone`, so this is another column.
+    assert kept(group, judged) == ["phone", "time"]
+    (cause,) = judged.outcome.causes
+    assert cause.parameters == {
+        "columns": "name",
+        "column_classes": "personal",
+        "classed_in": f"{NORTH}/patients",
+    }
+    assert judged.state.column_classes == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("declares", [True, False])
+def test_a_class_follows_a_column_that_joins_have_renamed(*, declares: bool) -> None:
+    columns = ("name_x", "name_1", "time_y", "namesake")
+    for edition, left in (
+        (Edition.FOURTH, ["time_y", "namesake"]),
+        (Edition.THIRD, ["name_1", "time_y", "namesake"]),
+    ):
+        clinic = Clinic(edition=edition)
+        joined = clinic.make("joined", columns if declares else (), clinic.patients, has=columns)
+        assert clinic.kept("out/x", columns[1:], joined) == left
+    assert Clinic(edition=Edition.FOURTH).kept("out/x", ("name_x_right", "time")) == ["name_x_right", "time"]
+
+
+def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
+    old = Clinic(edition=Edition.SECOND)
+    (judged,) = old.judged(output("out/x", ("name", "time"), old.patients))
+    assert (judged.outcome.mode, judged.state.column_classes) == (OutcomeKind.EXECUTE, ())
+    intent = old.world.decide(old.intent(output("a"))).intent.body
+    noted = msgspec.structs.replace(
+        intent, classes=(output("a", column_notes=(ColumnAnnotation("x", ("y",)),)),)
+    )
+    assert find_limit_violation(noted, Edition.SECOND) is not None
+    assert find_limit_violation(noted, Edition.THIRD) is None
+
+
+def test_a_version_of_an_older_edition_has_the_classes_of_its_entry() -> None:
+    old = Clinic(edition=Edition.SECOND)
+    group = output("out/x", ("name", "time"), old.patients)
+    case = old.case(group)
+    judged = evaluate_vote_request(
+        replace(case, governance=replace(case.governance, edition=Edition.THIRD))
+    ).classes[0]
+    assert kept(group, judged) == ["time"]
+
+
+def test_a_column_with_two_classes_is_judged_for_both(clinic: Clinic) -> None:
+    both = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
+    state = clinic.world[NORTH].holdings.get(both).header.governance
+    assert [each.column_class for each in state.column_classes] == ["free_text", "personal"]
+    assert clinic.kept("out/x", ("note", "team"), both) == ["team"]
+    assert clinic.kept("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
+
+
+def test_an_entry_classes_its_column_in_any_letter_case() -> None:
+    clinic = Clinic(entry("mail", "outgoing", Straße="personal", time="plain"))
+    assert clinic.kept("mail", ("STRASSE", "time")) == ["time"]
+
+
+def test_an_entry_lowers_a_class_for_its_asset_and_what_is_made_from_it(clinic: Clinic) -> None:
+    assert clinic.kept("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
+    lowered = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
+    # `phone` was withheld, so it has no class to pass on.
+    assert clinic.kept("out/x", ("name", "phone"), lowered) == ["name", "phone"]
+
+
+def test_one_policy_does_not_lower_the_class_that_another_has_given(clinic: Clinic) -> None:
+    group = output("lowered", ("name", "time"), clinic.patients)
+    case, lowering = clinic.case(group), build_policy_body(BASE, assets=(ENTRIES[2],))
+    giving = build_policy_body(RULES, assets=(ENTRIES[0], entry("lowered", "outgoing")))
+    assert kept(group, under(case, lowering, giving)) == ["time"]
+    assert kept(group, under(case, clinic.policy, build_policy_body(BASE, assets=()))) == ["name", "time"]
+
+
+def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
+    notes = (
+        ColumnAnnotation("name", ("plain",)),
+        ColumnAnnotation("phone", ("harmless",)),
+        ColumnAnnotation("time", ("personal",)),
+    )
+    columns = ("name", "phone", "time", "day")
+    assert clinic.kept("out/x", columns, clinic.patients, column_notes=notes) == ["day"]
+    assert clinic.kept("lowered", ("name", "time"), column_notes=notes) == ["name"]
+    assert clinic.kept("strict", ("phone",), column_notes=notes) == []
+
+
+@pytest.mark.parametrize("columns", [(), ("who", "time")])
+def test_a_class_follows_a_column_that_is_renamed(clinic: Clinic, columns: tuple[str, ...]) -> None:
+    made = clinic.make(
+        "a", columns, clinic.patients, column_notes=(ColumnAnnotation("who", sources=("NAME",)),)
+    )
+    assert clinic.kept("out/x", ("who", "time"), made) == ["time"]
+
+
+def test_classes_pass_through_a_step_that_declares_no_columns(clinic: Clinic) -> None:
+    unknown = clinic.make("a", (), clinic.patients)
+    assert clinic.kept("out/x", ("name", "phone", "time"), unknown) == ["time"]
+    recorded = clinic.make("b", (), clinic.patients, has=("name", "time"))
+    assert clinic.kept("out/y", ("name", "phone", "time"), recorded) == ["phone", "time"]
+
+
+def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Clinic) -> None:
+    (judged,) = clinic.judged(output("out/x", (), clinic.patients))
+    assert (judged.outcome.mode, judged.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
+    within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
+    assert clinic.judged(output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
+    beyond = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
+    (reader,) = clinic.judged(output("next", (), beyond))
+    assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
+
+
+def test_classes_pass_from_parents_in_one_intent(clinic: Clinic) -> None:
+    groups = (
+        output("a", (), clinic.patients),
+        output("b", (), parents=(0,), column_notes=(ColumnAnnotation("who", sources=("name",)),)),
+        output("out/c", ("who", "time"), parents=(1,)),
+        output("out/d", (), parents=(1,)),
+        output("out/e", (), parents=(3,)),
+    )
+    _, _, declared, undeclared, last = clinic.judged(*groups)
+    assert kept(groups[2], declared) == ["time"]
+    assert (undeclared.outcome.obligations, last.outcome.obligations) == ((WITHOUT,), ())
+
+
+def test_the_rules_of_an_owner_see_the_classes_that_follow(clinic: Clinic) -> None:
+    rules = f"""{BASE}@id("mine") @mode("restrict") @reason("text")
+    forbid(principal, action == Action::"include", resource is Column)
+    when {{ resource.column_class == "free_text" }};"""
+    made = clinic.make("a", ("note", "time"), clinic.patients)
+    clinic.world.distribute_records(clinic.world[NORTH].owner_policy(rules=rules))
+    assert clinic.kept("b", ("note", "time"), made, by=INSTITUTE) == ["time"]
+
+
+@pytest.mark.slow
+def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> None:
+    world, columns = clinic.world, ("name", "time")
+    pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
+    world.distribute_records(world[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
+    assert clinic.kept("out/x", columns, pooled, by=INSTITUTE) == ["time"]
+    release = world[NORTH].transition(f"{INSTITUTE}/out/*")
+    world.distribute_records(release)
+    assert clinic.kept("out/y", columns, pooled, by=INSTITUTE) == ["name", "time"]
+    revocation = world[NORTH].revoke(release.id)
+    world.distribute_records(revocation, only=[NORTH])
+    # The institute still relies on the release. Even a step that leaves the column out would lose its class.
+    tracked = world.decide(clinic.intent(output("out/z", (), pooled, by=INSTITUTE)))
+    assert "release_struck" in {
+        cause.code for cause in tracked.votes[NORTH].body.judgements[0].outcome.causes
+    }
+    world.distribute_records(revocation)
+    assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]
+
+
+@pytest.mark.slow
+def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
+    clinic = Clinic(entry("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)}))
+    copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
+    group = output("out/x", (*WIDE, "new"), copy)
+    case = clinic.case(group)
+    assert kept(group, under(case, clinic.policy)) == [*WIDE[1::2], "new"]
+    # The policy no longer has that listing, so nobody knows which columns of `copy` it meant.
+    assert kept(group, under(case, build_policy_body(RULES, assets=ENTRIES))) == ["new"]
+    (undeclared,) = clinic.judged(output("out/y", (), copy))
+    assert "columns_undeclared" in {cause.code for cause in undeclared.outcome.causes}
+
+
+@pytest.mark.slow
+def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic) -> None:
+    notes = tuple(ColumnAnnotation(name, ("personal",)) for name in WIDE[::2])
+    made = clinic.make("a", WIDE, column_notes=notes)
+    assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
+
+
+@pytest.mark.slow
+def test_origins_are_left_out_before_a_class_is_lost() -> None:
+    clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
+    tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
+    (merged,) = clinic.judged(*tables, output("all", parents=tuple(range(40))))[-1].state.column_classes
+    assert (merged.origin, merged.to_key_set()) == (None, {compute_column_key(f"c{n}") for n in range(40)})
+
+
+def test_more_classes_than_a_state_holds_refuse(clinic: Clinic) -> None:
+    notes = tuple(ColumnAnnotation(f"c{n}", (f"class{n}",)) for n in range(33))
+    (judged,) = clinic.judged(output("a", column_notes=notes))
+    assert judged.outcome.mode is OutcomeKind.REFUSE
+    assert "classes_many" in {cause.code for cause in judged.outcome.causes}
+
+
+def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic: Clinic) -> None:
+    holdings = clinic.world[NORTH].holdings
+    made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
+    stricter = build_policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
+    bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
+    assert find_newly_withheld_columns(
+        holdings, replace(holdings.get_governance(), policies=bundles), made
+    ) == ("name",)
+
+
+def naming(rule: AssetRule, *names: str) -> AssetRule:
+    return msgspec.structs.replace(
+        rule, column_classes=tuple(ColumnClass(name, "personal") for name in names)
+    )
+
+
+MAILS = ("Email", "contact_email", "contactEMail_x", "EMAIL 2", "born", "Born_1")
+OTHERS = ("emails", "email_count", "voicemail", "first_born")
+NAMES = ("*email", "*e_mail", "born")
+
+
+def test_an_entry_classes_columns_by_their_last_words() -> None:
+    clinic = Clinic(naming(entry("export", "outgoing"), *NAMES), edition=Edition.FOURTH)
+    assert clinic.kept("export", (*MAILS, *OTHERS)) == list(OTHERS)
+    (judged,) = clinic.judged(output("export", (), clinic.make("read", has=("contact_email", "days"))))
+    assert judged.outcome.obligations == (WITHOUT,)
+    (classed,) = judged.state.column_classes
+    assert drop_withheld_columns((*MAILS, *OTHERS), classed.keys) == list(OTHERS)
+    # Voters compare the columns of a version with exact keys.
+    assert compute_column_key("contact_email") in classed.to_key_set()
+
+
+@pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
+def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tuple[str, ...]) -> None:
+    clinic = Clinic(naming(entry("people"), *NAMES), edition=Edition.FOURTH)
+    people = clinic.make("people", columns, has=("contact_email", "days"))
+    notes = (ColumnAnnotation("to", sources=("contact_email",)),)
+    asked = ("contact_email", "to", "work_email", "days")
+    assert clinic.kept("out/x", asked, people, column_notes=notes) == ["work_email", "days"]
+
+
+@pytest.mark.slow
+def test_only_its_own_policy_lowers_a_class_by_a_wildcard() -> None:
+    lowered = entry("export", "outgoing", email="plain", days="plain")
+    clinic = Clinic(naming(lowered, *NAMES), edition=Edition.FOURTH)
+    group = output("export", ("email", "days"))
+    assert clinic.kept("out/x", group.columns, clinic.make("export", group.columns)) == ["email", "days"]
+    giving = build_policy_body(RULES, assets=(naming(entry("export", "outgoing"), *NAMES),))
+    assert kept(group, under(clinic.case(group), build_policy_body(BASE, assets=(lowered,)), giving)) == [
+        "days"
+    ]
+
+
+def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None:
+    clinic = Clinic(edition=Edition.FOURTH)
+    holdings = clinic.world[NORTH].holdings
+    made = holdings.get(clinic.make("a", has=("work_email", "time")))
+    stricter = build_policy_body(RULES, assets=(naming(entry("a", "outgoing"), *NAMES),))
+    for edition, columns in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
+        bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
+        assert (
+            find_newly_withheld_columns(holdings, replace(holdings.get_governance(), policies=bundles), made)
+            == columns
+        )

@@ -1,0 +1,48 @@
+"""Rules see an extract as they see its source, and nothing is made from it."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import OutcomeKind
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import build_extract_id
+from lineage_scenarios import obtain_permit
+from memory_coalition import INSTITUTE, NORTH, MemoryCoalition, build_policy_body
+
+pytestmark = pytest.mark.slow
+
+RULES = """
+@id("base") permit(principal, action, resource);
+@id("stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"health")
+when { resource.column_class == "personal" };
+"""
+ENTRIES = (
+    AssetRule(f"{INSTITUTE}/patients", "health", (ColumnClass("name", "personal"),)),
+    AssetRule("*/**", "internal"),
+)
+EXTRACT = PartitionGroup(
+    build_extract_id(NORTH, f"{INSTITUTE}/patients"), (OutputPartition(generation=1),), ("name", "days")
+)
+
+
+@pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
+def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -> None:
+    world = MemoryCoalition((NORTH, INSTITUTE), build_policy_body(RULES, assets=ENTRIES), edition=edition)
+    north, knows = world[NORTH], edition is Edition.THIRD
+
+    def judged(intent: object) -> tuple:
+        return next(iter(world.decide(intent).votes.values())).body.judgements
+
+    child = PartitionGroup(f"{NORTH}/child", (OutputPartition(generation=1),), parents=(0,))
+    extract, of_parent = judged(north.intent(groups=(EXTRACT, child), run="both"))
+    assert (extract.state.data_classes, extract.outcome.mode) == (
+        (("health",), OutcomeKind.RESTRICT) if knows else (("internal",), OutcomeKind.EXECUTE)
+    )
+    made = north.record_materialization(obtain_permit(world, north.intent(groups=(EXTRACT,), run="promoted")))
+    (of_input,) = judged(north.intent("reader", inputs=(made.id,), run="reader"))
+    for judgement in (of_parent, of_input):
+        assert [each.code for each in judgement.outcome.causes] == ["lineage_wrong"] * knows

@@ -1,0 +1,108 @@
+"""One step makes outputs from each other, such as the models of a dbt project: each follows from those before it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.offline import verify_bundle
+from comity.protocol.bodies.execution import GroupEvaluation, OutputPartition, PartitionGroup
+from comity.protocol.bodies.outcome import OutcomeKind
+from lineage_scenarios import PooledScenario, copy_execution_records, obtain_permit
+from memory_coalition import ENGINES, INSTITUTE, NORTH, MemoryCoalition
+
+
+def making(*names: str, **parents: tuple[int, ...]) -> tuple[PartitionGroup, ...]:
+    """Classes of these assets, each with the positions of those that it is made from."""
+    return tuple(
+        PartitionGroup(
+            f"{NORTH}/{name}",
+            (OutputPartition(generation=1),),
+            columns=("inst",) if name == "released" else (),
+            parents=tuple(parents.get(name, ())),
+        )
+        for name in names
+    )
+
+
+def judged(world: MemoryCoalition, *groups: PartitionGroup) -> tuple[Any, tuple[GroupEvaluation, ...]]:
+    tracked = world.decide(world[NORTH].intent(groups=groups))
+    vote = next(iter(tracked.votes.values()))
+    return tracked, vote.body.judgements
+
+
+def test_a_child_keeps_the_data_class_of_its_parent() -> None:
+    _, (_, child, alone) = judged(MemoryCoalition(), *making("patients", "report", "other", report=(0,)))
+    assert child.state.data_classes == ("health",)
+    assert alone.state.data_classes == ()
+
+
+def test_obligations_of_a_parent_restrict_its_child() -> None:
+    _, (parent, child) = judged(MemoryCoalition(), *making("released", "report", report=(0,)))
+    assert [each.code for each in parent.outcome.obligations] == ["min_group_rows"]
+    assert child.state.restrictions == parent.outcome.obligations
+
+
+def test_nothing_is_made_from_a_refused_parent() -> None:
+    tracked, judgements = judged(
+        MemoryCoalition(), *making("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,))
+    )
+    assert [each.outcome.mode for each in judgements] == [
+        OutcomeKind.REFUSE,
+        OutcomeKind.REFUSE,
+        OutcomeKind.REFUSE,
+        OutcomeKind.EXECUTE,
+    ]
+    assert "parent_refused" in {cause.code for cause in judgements[1].outcome.causes}
+    assert [claim.index for claim in tracked.permit.body.claims] == [3]
+
+
+def test_a_child_waits_for_what_its_parent_needs() -> None:
+    _, (parent, child) = judged(MemoryCoalition(), *making("pooled", "report", report=(0,)))
+    assert parent.outcome.mode is child.outcome.mode is OutcomeKind.DEFER
+    assert child.outcome.needs == parent.outcome.needs
+    assert "parent_deferred" in {cause.code for cause in child.outcome.causes}
+
+
+def test_a_parent_comes_before_its_child() -> None:
+    _, (child, _) = judged(MemoryCoalition(), *making("report", "patients", report=(1,)))
+    assert [cause.code for cause in child.outcome.causes] == ["lineage_wrong"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("permit", "index", "standing"),
+    [
+        pytest.param(1, 0, "permitted", id="parent"),
+        pytest.param(1, 2, "refused", id="sibling"),
+        pytest.param(0, 0, "refused", id="parent of another run"),
+    ],
+)
+def test_the_record_of_a_child_names_its_parent_and_nothing_else(
+    permit: int, index: int, standing: str
+) -> None:
+    world = MemoryCoalition()
+    north, institute = world[NORTH], world[INSTITUTE]
+    groups = making("plain/a", "plain/b", "plain/c", **{"plain/b": (0,)})
+    permits = [obtain_permit(world, north.intent(groups=groups, run=run)) for run in ("run-1", "run-2")]
+    child = north.record_materialization(
+        permits[1], 1, inputs=(north.record_materialization(permits[permit], index).id,)
+    )
+    copy_execution_records(world, NORTH, INSTITUTE)
+    tracked = world.decide(institute.intent("plain/read", inputs=(child.id,)))
+    assert tracked.status == standing
+    assert {cause.code for cause in tracked.causes} <= {"lineage_wrong"}
+
+
+def test_a_bundle_has_the_parents() -> None:
+    world = MemoryCoalition()
+    north = world[NORTH]
+    permit = obtain_permit(world, north.intent(groups=making("plain/a", "plain/b", **{"plain/b": (0,)})))
+    parent = north.record_materialization(permit)
+    child = north.record_materialization(permit, 1, inputs=(parent.id,))
+    story = PooledScenario(world, child, None)
+    bundle = export_bundle((child.id,), north.holdings)
+    assert verify_bundle(bundle.to_bytes(), story.roots(), ENGINES).level == "re-judged"
+    assert parent in bundle.records

@@ -1,0 +1,218 @@
+"""Authors and reviewers of code, as voters derive them from signed statements."""
+
+import msgspec
+import pytest
+
+from comity.attestation.policy.lint import lint_rules
+from comity.node.coalition.policy_editions import require_supported_rules
+from comity.protocol.bodies.execution import CodeReference, OutputPartition, PartitionGroup
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import sha256
+from conformance import CODE_REVIEW_RULES
+from lineage_scenarios import copy_execution_records, materialize_released_asset
+from memory_coalition import (
+    BOARD,
+    CONTEXT,
+    INSTITUTE,
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    MemoryCoalition,
+    build_policy_body,
+)
+
+SOURCE, OTHER = sha256(b"the code"), sha256(b"a changed line")
+BOTH = {"actions": ("approve", "materialize")}
+AUTHOR, REVIEWER, AGENT, CI = "person/author", "person/reviewer", "agent/coder", "automation/ci"
+BY_NAME = f"""
+@id("by-name") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
+forbid(principal, action == Action::"materialize", resource is Asset) when {{ resource.name like "*/plain/named" }}
+unless {{ context.code_reviewers.contains("spiffe://{INSTITUTE}/{REVIEWER}") }};
+"""
+
+
+class Story:
+    def __init__(self):
+        self.world = MemoryCoalition(
+            policy=build_policy_body(RULES + CODE_REVIEW_RULES + BY_NAME), edition=Edition.FOURTH
+        )
+        self.writer = self.world[INSTITUTE]
+        self.runs = 0
+        issue = self.writer.credential
+        self.world.distribute_records(
+            issue(AUTHOR, delegations=2, **BOTH),
+            issue(REVIEWER, **BOTH),
+            issue(AGENT, kind="agent", under=AUTHOR, **BOTH),
+            issue("person/invented", under=AGENT, delegations=0, **BOTH),
+            issue(CI, kind="automation", classes=("agent",), **BOTH),
+            issue("person/writer"),
+            issue("person/elsewhere", assets=(f"{INSTITUTE}/other",), **BOTH),
+        )
+
+    def say(self, who, claim, source=SOURCE, member=INSTITUTE, **more):
+        record = self.world[member].sign_code_statement(who, claim, source, **more)
+        self.writer.holdings.admit([record])
+        return record
+
+    def group(self, asset="coded", inputs=(), source=SOURCE):
+        return PartitionGroup(
+            f"{INSTITUTE}/plain/{asset}", (OutputPartition(generation=1),), inputs=inputs, source=source
+        )
+
+    def intent(self, asset="coded", inputs=(), source=SOURCE, **more):
+        self.runs += 1
+        group = self.group(asset, inputs, source)
+        return self.writer.intent(groups=(group,), run=str(self.runs), **more)
+
+    def judged(self, intent=None, *offered):
+        return self.world.decide(intent or self.intent(), offered).votes[BOARD].body
+
+    def mode(self, intent=None, *offered):
+        return self.judged(intent, *offered).judgements[0].outcome.mode
+
+    def partner(self, member, who="person/partner"):
+        self.world.distribute_records(self.world[member].credential(who, assets=("*/**",), **BOTH))
+        return who
+
+
+@pytest.fixture
+def story() -> Story:
+    return Story()
+
+
+@pytest.mark.mostly_slow(14)
+@pytest.mark.parametrize(
+    ("said", "mode"),
+    [
+        ([], "defer"),
+        ([(AUTHOR, AUTHORED)], "execute"),
+        ([(AUTHOR, AUTHORED), (AGENT, AUTHORED)], "defer"),
+        ([(CI, AUTHORED)], "defer"),
+        ([("person/invented", AUTHORED)], "defer"),
+        ([("person/elsewhere", AUTHORED)], "defer"),
+        ([(REVIEWER, REVIEWED)], "execute"),
+        ([(AGENT, AUTHORED), (REVIEWER, REVIEWED)], "execute"),
+        ([(AGENT, AUTHORED), (AUTHOR, REVIEWED)], "defer"),
+        ([(AGENT, REVIEWED)], "defer"),
+        ([("person/invented", REVIEWED)], "defer"),
+        ([(CI, REVIEWED)], "defer"),
+        ([("person/writer", REVIEWED)], "defer"),
+        ([("person/elsewhere", REVIEWED)], "defer"),
+    ],
+)
+def test_code_of_an_agent_needs_the_review_of_another_person(story, said, mode):
+    for who, claim in said:
+        story.print_message(who, claim)
+    assert story.mode() == mode
+
+
+@pytest.mark.slow
+def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends(story):
+    story.print_message(REVIEWER, REVIEWED, not_after=START)
+    story.print_message(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
+    assert story.mode() == "defer"
+    both = story.writer.intent(groups=(story.group(), story.group("coded-too")), run="both")
+    assert [each.outcome.mode for each in story.judged(both).judgements] == ["defer", "execute"]
+    story.print_message(REVIEWER, REVIEWED, not_after=START + 20)
+    assert (story.mode(), story.mode(), story.judged().expires) == ("execute", "execute", START + 20)
+    assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
+
+
+@pytest.mark.slow
+def test_the_word_of_the_intent_counts_for_nothing(story):
+    named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
+    code = CodeReference(SOURCE, authors=named, reviewers=named)
+    assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
+    story.print_message(REVIEWER, REVIEWED)
+    assert story.mode(story.intent("named")) == "execute"
+
+
+@pytest.mark.slow
+def test_a_withdrawal_counts_although_the_requester_does_not_hold_it(story):
+    review = story.print_message(REVIEWER, REVIEWED)
+    story.world.distribute_records(review)
+    withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
+    story.world.distribute_records(withdrawal, only=[BOARD])
+    assert story.mode() == "defer"
+    story.world.distribute_records(withdrawal)
+    story.print_message(REVIEWER, REVIEWED, not_after=START + 60)
+    assert story.mode() == "execute"
+
+
+def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author(story):
+    story.print_message(REVIEWER, REVIEWED)
+    ticket = story.writer.ticket(REVIEWER, ["**"])
+    intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
+    assert [need.code for need in story.judged(intent, ticket).judgements[0].outcome.needs] == ["code_review"]
+    named = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
+    story.print_message(story.partner(NORTH), REVIEWED, member=NORTH, authors=named)
+    assert story.mode() == "execute"
+    story.print_message(CI, REVIEWED, authors=named)
+    assert story.mode() == "defer"
+
+
+def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code(story):
+    story.print_message(story.partner(NORTH), AUTHORED, member=NORTH)
+    assert story.mode() == "defer"
+
+
+@pytest.mark.slow
+def test_each_owner_reviews_the_code_that_reads_its_data(story):
+    inputs = tuple(sorted(materialize_released_asset(story.world, name).id for name in (NORTH, SOUTH)))
+    for name in (NORTH, SOUTH):
+        copy_execution_records(story.world, name, INSTITUTE)
+    story.print_message(story.partner(NORTH), REVIEWED, member=NORTH)
+    assert story.mode(story.intent("shared", inputs)) == "defer"
+    story.print_message(story.partner(SOUTH), REVIEWED, member=SOUTH)
+    assert story.mode(story.intent("shared", inputs)) == "execute"
+
+
+def test_policy_decides_whether_the_word_of_ci_counts(story):
+    story.world.distribute_records(
+        story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH)
+    )
+    story.print_message("agent/bot", REVIEWED)
+    assert story.mode(story.intent("merged")) == "defer"
+    story.print_message(CI, REVIEWED)
+    assert story.mode(story.intent("merged")) == "execute"
+
+
+@pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
+def test_from_tier_one_on_the_evidence_has_the_reviewed_code(story, measured, mode):
+    story.print_message(REVIEWER, REVIEWED)
+    intent = story.intent()
+    evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
+    assert story.mode(intent, evidence) == mode
+
+
+def test_a_coalition_of_an_earlier_edition_is_told_which_rule_needs_the_upgrade():
+    require_supported_rules(RULES + CODE_REVIEW_RULES, Edition.FOURTH, "policy")
+    with pytest.raises(ConfigError, match=r"agents-code reads context.code_by_agent.*coalition upgrade"):
+        require_supported_rules(RULES + CODE_REVIEW_RULES, Edition.THIRD, "policy")
+
+
+@pytest.mark.parametrize("edition", [Edition.THIRD, Edition.FOURTH])
+def test_no_node_admits_rules_of_an_owner_that_a_member_cannot_compile(edition):
+    world = MemoryCoalition(edition=edition)
+    rules = world[NORTH].owner_policy(rules=RULES + CODE_REVIEW_RULES)
+    assert bool(world[SOUTH].holdings.admit([rules]).admitted) == (edition is Edition.FOURTH)
+
+
+@pytest.mark.parametrize(
+    ("need", "condition", "warned"),
+    [
+        ("code_review", "context.code_reviewers.isEmpty()", []),
+        ("code_review", "context.code_by_agent", ["need_without_effect"]),
+        ("code_review(klass=agent)", "context.code_reviews.isEmpty()", ["need_without_effect"]),
+    ],
+)
+def test_lint_warns_of_a_need_that_no_review_meets(need, condition, warned):
+    rules = (
+        '@id("all") permit(principal, action, resource);\n'
+        f'@id("r") @mode("defer") @reason("r") @needs("{need}") forbid(principal, action, resource)'
+        f" when {{ {condition} }};"
+    )
+    assert [each.code for each in lint_rules(rules)] == warned

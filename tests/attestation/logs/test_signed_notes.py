@@ -1,0 +1,179 @@
+"""Notes, checkpoints, cosignatures and origins: each has one spelling, and changed bytes verify nothing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from comity.attestation.logs.notes import (
+    COSIGNATURE_KEY_TYPE,
+    SIGNATURE_KEY_TYPE,
+    SignatureLine,
+    SignedNote,
+    Verifier,
+    cosign,
+    parse_checkpoint,
+    parse_note,
+    parse_verifier,
+    sign_note,
+    to_base64,
+)
+from comity.attestation.logs.origins import build_log_origin, is_origin_in_coalition, verify_checkpoint
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_add_checkpoint_request
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import INT_MAX, NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
+from merkle_reference import (
+    COALITION,
+    KEY,
+    MEMBER,
+    ORIGIN,
+    OTHER_KEY,
+    build_node_certificate,
+    build_signed_checkpoint,
+    flip_bit,
+    generate_record_ids,
+)
+
+(ROOT,) = generate_record_ids(1)
+SIGNED = build_signed_checkpoint(7, ROOT)
+LOG, WITNESS = (
+    Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key),
+    Verifier("witness.example", COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key),
+)
+AT = 1_800_000_000
+LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, AT)
+NOTE = SIGNED.note.with_signatures(LINE)
+PIECES = [each.encode() for each in ("", *"\n\r\t\0 +=/-0A—\x85\u2028٣", "\n\n", "9" * 20)] + [b"\xff"]
+
+
+def mutations(data, count):
+    """The bytes with up to three ranges replaced, removed or repeated."""
+    chance = Random(data)
+    for _ in range(count):
+        changed = data
+        for _ in range(chance.choice((1, 1, 2, 3))):
+            at, width = chance.randrange(len(changed) + 1), chance.choice((0, 1, 1, 4, 45))
+            piece = chance.choice([*PIECES, chance.randbytes(1), changed[at : at + width] * 2])
+            changed = changed[:at] + piece + changed[at + width :]
+        yield changed
+
+
+@pytest.mark.parametrize(
+    ("data", "again"),
+    [
+        (NOTE.to_bytes(), lambda data: parse_note(data).to_bytes()),
+        (
+            AddCheckpointRequest(3, tuple(generate_record_ids(3)), b"note").to_bytes(),
+            lambda data: parse_add_checkpoint_request(data).to_bytes(),
+        ),
+        (str(WITNESS).encode(), lambda data: str(parse_verifier(as_text(data))).encode()),
+    ],
+    ids=["note", "request", "verifier"],
+)
+def test_a_parser_refuses_changed_bytes_or_reads_exactly_them(data, again, thorough):
+    results = Counter()
+    for changed in (data, *mutations(data, 500_000 if thorough else 3_000)):
+        try:
+            results[again(changed) == changed] += 1
+        except DecodeError:
+            results["refused"] += 1
+    assert set(results) == {True, "refused"}
+
+
+def as_text(data):
+    return data.decode(errors="surrogateescape")
+
+
+def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
+    checkpoints, times = set(), set()
+    for changed in mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
+        checkpoints.add(found := verify_checkpoint(changed, [build_node_certificate()]))
+        if found is not None:
+            times.add(parse_note(changed).find_valid_cosignature(WITNESS))
+    assert (checkpoints, times) == ({None, SIGNED}, {None, (AT, LINE)})
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["o\n{root}\n", "\n7\n{root}\n", "o\n7\nAAAA\n", "o\n7\n{root}\n\nmore\n", "o\n7\n{root} \n"]
+    + [f"o\n{size}\n{{root}}\n" for size in ("07", "+7", "-7", "7 ", "", "\u0667", "1_0", INT_MAX + 1)],
+)
+def test_a_malformed_checkpoint_is_refused(text):
+    with pytest.raises(DecodeError):
+        parse_checkpoint(SignedNote(text.format(root=to_base64(ROOT)), ()))
+
+
+def test_a_note_has_bounds_and_holds_sixteen_large_signatures():
+    many = [SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
+    full = NOTE.with_signatures(LINE, *many)
+    assert parse_note(full.to_bytes()).lines == (*NOTE.lines, *many[:-2])
+    large = NOTE.with_signatures(*(replace(each, signature=bytes(8 + 2_420)) for each in many[:16]))
+    assert parse_note(large.to_bytes()) == large
+    for over in (
+        SignedNote(NOTE.text, (*full.lines, LINE)),
+        SignedNote("x" * NOTE_BYTES_MAX + "\n", NOTE.lines),
+    ):
+        with pytest.raises(DecodeError, match="at most"):
+            parse_note(over.to_bytes())
+
+
+def test_only_the_first_line_of_a_key_counts():
+    wrong = tuple(replace(each, signature=flip_bit(each.signature, -1)) for each in NOTE.lines)
+    before, after = SignedNote(NOTE.text, wrong + NOTE.lines), SignedNote(NOTE.text, NOTE.lines + wrong)
+    assert (before.is_signed_by(LOG), before.find_valid_cosignature(WITNESS)) == (False, None)
+    assert (after.is_signed_by(LOG), after.find_valid_cosignature(WITNESS)) == (True, (AT, LINE))
+
+
+def test_a_key_verifies_only_signatures_of_its_type():
+    signs, cosigns = replace(WITNESS, type=SIGNATURE_KEY_TYPE), replace(LOG, type=COSIGNATURE_KEY_TYPE)
+    note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
+    assert (note.is_signed_by(cosigns), note.find_valid_cosignature(signs)) == (False, None)
+
+
+@pytest.mark.parametrize(("at", "counts"), [(0, False), (1, True), (INT_MAX, True), (INT_MAX + 1, False)])
+def test_a_cosignature_needs_a_time(at, counts):
+    note = SIGNED.note.with_signatures(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, at))
+    assert (note.find_valid_cosignature(WITNESS) is not None) == counts
+
+
+def test_a_key_of_small_order_is_no_verifier():
+    identity = PublicKey(suite="ed25519", value=b"\x01" + bytes(31))
+    with pytest.raises(DecodeError, match="not an Ed25519 key"):
+        parse_verifier(str(replace(WITNESS, key=identity)))
+
+
+def test_only_the_member_and_the_key_of_an_origin_sign_its_checkpoints():
+    known = [
+        build_node_certificate(OTHER_KEY),
+        build_node_certificate(member="south.example"),
+        build_node_certificate(),
+    ]
+    assert verify_checkpoint(NOTE.to_bytes(), known) == SIGNED
+    assert verify_checkpoint(NOTE.to_bytes(), known[:2]) is None
+    for wrong in (
+        build_signed_checkpoint(7, ROOT, key=OTHER_KEY).note,
+        build_signed_checkpoint(0, ROOT).note,
+        build_signed_checkpoint(7, ROOT, f"{ORIGIN}/more").note,
+        sign_note(f"{NOTE.text}extension\n", ORIGIN, KEY),
+    ):
+        assert verify_checkpoint(wrong.to_bytes(), known) is None
+
+
+def test_the_longest_origin_fits_a_parameter_and_verifies():
+    member = ".".join(["m" * 56] * 4)
+    origin = build_log_origin(member, COALITION, KEY.public_key, reset_at=10**12 - 1)
+    assert len(origin) <= NAME_BYTES_MAX
+    assert verify_checkpoint(
+        build_signed_checkpoint(7, ROOT, origin).note.to_bytes(), [build_node_certificate(member=member)]
+    )
+
+
+def test_coalitions_whose_ids_begin_alike_have_different_logs():
+    """A founder can search for two such ids. An honest member of both would then sign two histories of one origin."""
+    alike = flip_bit(COALITION, 15)
+    assert build_log_origin(MEMBER, alike, KEY.public_key) != ORIGIN
+    assert (is_origin_in_coalition(ORIGIN, COALITION), is_origin_in_coalition(ORIGIN, alike)) == (True, False)

@@ -1,0 +1,73 @@
+"""What waits is looked at anew when the coalition changes its rules."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.attestation.authority.signing import add_signature
+from comity.attestation.state_machines.requester import SendVoteRequest, UpdatesArrived
+from comity.protocol.limits import START_MARGIN_S
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from memory_coalition import (
+    NORTH,
+    START,
+    MemoryCoalition,
+    build_policy_body,
+    derive_test_key,
+    sign_with_own_salt,
+)
+
+WITHOUT_APPROVALS = """
+@id("base") permit(principal, action == Action::"materialize", resource);
+@id("base-columns") permit(principal, action == Action::"include", resource);
+"""
+
+
+def next_epoch(world: MemoryCoalition, rules: str, started: int) -> tuple[SignedRecord, SignedRecord]:
+    """An epoch with other rules, signed by everybody, and its policy."""
+    policy = build_policy_body(rules)
+    state = world[NORTH].holdings.epoch
+    body = msgspec.structs.replace(
+        state.body, previous=state.id, started=started, policies=(sha256(encode(policy)),)
+    )
+    author = world[NORTH].owner
+    record = author.create_presalted_record("epoch", body, started, number=state.number + 1)
+    for name in world.members:
+        record = add_signature(record, derive_test_key(name))
+    return record, sign_with_own_salt(author, "policy", policy)
+
+
+def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
+    world = MemoryCoalition()
+    north = world[NORTH]
+    intent = north.intent("pooled")
+    assert world.decide(intent).standing == "deferred"
+    assert north.requester.handle(START + 10, UpdatesArrived()) == ()
+    epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
+    for member in world.members.values():
+        member.holdings.adopt_epoch(epoch)
+    world.distribute_records(policy)
+    effects = north.requester.handle(START + 20, UpdatesArrived())
+    assert any(isinstance(effect, SendVoteRequest) for effect in effects)
+    world.dispatch_effects(north.requester, effects, START + 20, frozenset())
+    tracked = north.requester.get_tracked_intent(intent.id)
+    assert tracked is not None
+    assert tracked.status == "permitted"
+
+
+def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() -> None:
+    """An intent that has waited for long would otherwise wait for minutes after each change of the coalition."""
+    world = MemoryCoalition()
+    north = world[NORTH]
+    intent = north.intent("pooled")
+    tracked = world.decide(intent)
+    tracked.backoff = 160
+    epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
+    world.distribute_records(policy)
+    north.holdings.adopt_epoch(epoch)
+    now = START + 20
+    world.dispatch_effects(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
+    assert set(tracked.declined.values()) == {"epoch_other"}
+    assert tracked.next_request_at == now + START_MARGIN_S + 1

@@ -1,0 +1,96 @@
+"""Versions that exist when the policies of their coalition become stricter."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
+from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
+from comity.protocol.decision_inputs.editions import Edition
+from lineage_scenarios import copy_execution_records, materialize_released_asset, obtain_permit
+from memory_coalition import COLUMNS, INSTITUTE, NORTH, RULES, MemoryCoalition, build_policy_body, hash_body
+
+OFFICER = """
+@id("officer") @mode("restrict") @reason("column_not_needed")
+forbid(principal, action == Action::"include", resource is Column)
+when { resource.column_class == "plain" && resource.named }
+unless { context.approvals.contains("data-protection-officer") };
+"""
+CHECKED = """
+@id("checked") @mode("restrict") @reason("column_not_needed")
+forbid(principal, action == Action::"include", resource is Column)
+when { resource.column_class == "checked" } unless { context.input_checks.contains("patients:counted") };
+"""
+
+
+def under(governance: Governance, policy: Policy) -> Governance:
+    compiled = CompiledPolicy(hash_body(policy), policy, compile_rules(policy.rules), Edition.THIRD)
+    return replace(governance, policies=(compiled,))
+
+
+def classed(rules: str = RULES, **classes: str) -> Policy:
+    """The policy of the tests, with other classes of some columns."""
+    body = build_policy_body(rules)
+    columns = {c.name: c.column_class for rule in body.assets for c in rule.columns} | classes
+    rule = AssetRule(
+        "*/released", "released", columns=tuple(ColumnClass(*c) for c in columns.items()), rows_by="inst"
+    )
+    return build_policy_body(
+        rules, assets=(rule, *(each for each in body.assets if each.pattern != rule.pattern))
+    )
+
+
+def story() -> tuple[MemoryCoalition, Any]:
+    """The institute holds the lineage of a table that Clinic North has released."""
+    world = MemoryCoalition()
+    made = materialize_released_asset(world, NORTH)
+    copy_execution_records(world, NORTH, INSTITUTE)
+    return world, made
+
+
+@pytest.mark.parametrize("who", [NORTH, INSTITUTE])
+def test_writer_and_reader_find_the_columns_that_a_new_policy_withholds(who: str) -> None:
+    world, made = story()
+    holdings = world[who].holdings
+    version, present = holdings.get(made.id), holdings.get_governance()
+    assert present is not None
+    assert version.body.content.columns == ("time", "status", "sex", "ph_ecog", "age_decade")
+    assert find_newly_withheld_columns(holdings, present, version) == ()
+    stricter = under(present, classed(sex="quasi_identifier", time="quasi_identifier"))
+    assert find_newly_withheld_columns(holdings, stricter, version) == ("time", "sex")
+    without = under(present, build_policy_body(assets=(AssetRule("other/**", "other"),)))
+    assert find_newly_withheld_columns(holdings, without, version) == (), "no policy covers the asset"
+
+
+def test_a_column_that_the_same_step_would_get_again_is_not_withheld() -> None:
+    """Nobody would get rid of such a finding by making the version again."""
+    world, made = story()
+    holdings = world[NORTH].holdings
+    version, present = holdings.get(made.id), holdings.get_governance()
+    assert present is not None
+    assert find_newly_withheld_columns(holdings, under(present, classed(RULES + OFFICER)), version) == ()
+    assert find_newly_withheld_columns(
+        holdings, under(present, classed(RULES + CHECKED, sex="checked")), version
+    ) == ("sex",)
+
+
+@pytest.mark.slow
+def test_a_passed_check_is_not_asked_for_again() -> None:
+    """The step had it, and the lineage does not say so. Both policies ask for it."""
+    world = MemoryCoalition(policy=classed(RULES + CHECKED, sex="checked"))
+    clinic = world[NORTH]
+    patients = clinic.record_materialization(obtain_permit(world, clinic.intent("patients")))
+    world.distribute_records(clinic.sign_check_result(patients.id, "counted"))
+    intent = clinic.intent("released", inputs=(patients.id,), columns=COLUMNS, purpose="survival_study")
+    version = clinic.holdings.get(clinic.record_materialization(obtain_permit(world, intent)).id)
+    present = clinic.holdings.get_governance()
+    assert present is not None
+    assert version is not None
+    assert "sex" in version.body.content.columns
+    changed = under(present, classed(RULES + CHECKED, sex="checked", time="quasi_identifier"))
+    assert find_newly_withheld_columns(clinic.holdings, changed, version) == ("time",)

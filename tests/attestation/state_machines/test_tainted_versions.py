@@ -1,0 +1,330 @@
+"""What was made under an authority that was taken back since stands, is marked, and is judged again at its next use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.offline import verify_bundle
+from comity.attestation.evaluation.adverse import ANCESTOR_FAILED
+from comity.attestation.state_machines import invalidation
+from comity.attestation.state_machines.invalidation import (
+    VersionFindings,
+    VersionValidity,
+    get_version_findings,
+    retract_failed_version,
+)
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
+from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
+from comity.protocol.serialization.envelope import SignedRecord
+from lineage_scenarios import (
+    build_genesis_roots,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from memory_coalition import (
+    BOARD,
+    COLUMNS,
+    ENGINES,
+    INSTITUTE,
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    YEAR,
+    MemoryCoalition,
+    build_policy_body,
+)
+
+pytestmark = pytest.mark.slow_file
+
+WARY = RULES + (
+    '@id("wary") @mode("defer") @reason("input_marked_unseen") @needs("approval(class=data-protection-officer)")\n'
+    'forbid(principal, action == Action::"materialize", resource is Asset)\n'
+    'when { context.input_marked } unless { context.approvals.contains("data-protection-officer") };\n'
+)
+
+
+def consumer(rules: str = RULES) -> tuple[MemoryCoalition, bytes]:
+    """The institute holds what Clinic North released under its automation's credential."""
+    world = MemoryCoalition(policy=build_policy_body(rules))
+    world.distribute_records(world[NORTH].owner_policy(released=("standing", START + YEAR)))
+    made = materialize_released_asset(world, NORTH)
+    copy_execution_records(world, NORTH, INSTITUTE)
+    return world, made.id
+
+
+def credential(world: MemoryCoalition, name: str) -> SignedRecord:
+    return world[name].credentials["automation/main"][1]
+
+
+def asked(world: MemoryCoalition, made: bytes, run: str = "use") -> Any:
+    return world.decide(world[INSTITUTE].intent("plain/used", inputs=(made,), run=run))
+
+
+def codes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
+
+
+def test_what_was_made_before_stands_where_no_rule_minds() -> None:
+    world, made = consumer()
+    revocation = world[NORTH].revoke(credential(world, NORTH).id)
+    world.distribute_records(revocation)
+    tracked = asked(world, made)
+    assert tracked.status == "permitted"
+    # The voters knew, and say so: whoever judges again knows, too.
+    assert all(vote.body.adverse == (revocation.id,) for vote in tracked.votes.values())
+
+
+def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
+    world, made = consumer(WARY)
+    assert asked(world, made).status == "permitted"
+    world.distribute_records(world[NORTH].revoke(credential(world, NORTH).id))
+    tracked = asked(world, made, "again")
+    assert tracked.status == "deferred"
+    assert "input_marked_unseen" in codes(tracked)
+
+
+@pytest.mark.quick
+def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
+    world, made = consumer(WARY)
+    world.distribute_records(world[NORTH].revoke(credential(world, NORTH).id), only=[BOARD])
+    tracked = asked(world, made)
+    assert tracked.status == "permitted"
+    assert tracked.votes[BOARD].body.judgements[0].outcome.mode == "defer"
+
+
+@pytest.mark.parametrize("who", [SOUTH, INSTITUTE])
+def test_nobody_marks_what_another_made(who: str) -> None:
+    world, made = consumer(WARY)
+    world.distribute_records(world[who].revoke(credential(world, NORTH).id))
+    tracked = asked(world, made)
+    assert tracked.status == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
+
+
+def test_a_node_certificate_that_was_taken_back_marks_what_its_key_asked_for() -> None:
+    world, made = consumer(WARY)
+    world.distribute_records(world[NORTH].revoke(world[NORTH].certificate.id))
+    assert "input_marked_unseen" in codes(asked(world, made))
+
+
+@pytest.mark.quick
+def test_a_link_above_that_was_taken_back_marks_what_was_made_below() -> None:
+    world = MemoryCoalition(policy=build_policy_body(WARY))
+    north = world[NORTH]
+    world.distribute_records(north.owner_policy(released=("standing", START + YEAR)))
+    north.credential("operator/lead", delegations=2)
+    north.credential("agent/maker", kind="agent", under="operator/lead", delegations=0)
+    world.distribute_records(*(record for _, record in north.credentials.values()))
+    intent = north.intent("plain/base", who="agent/maker", run="agent")
+    made = north.record_materialization(
+        obtain_permit(world, intent, north.ticket("agent/maker", ["plain/base"], run="agent"))
+    )
+    copy_execution_records(world, NORTH, INSTITUTE)
+    assert asked(world, made.id).status == "permitted"
+    world.distribute_records(north.revoke(north.credentials["operator/lead"][1].id))
+    assert "input_marked_unseen" in codes(asked(world, made.id, "again"))
+
+
+def test_a_suspension_marks_while_it_lasts() -> None:
+    world, made = consumer(WARY)
+    world.distribute_records(world[NORTH].suspend(credential(world, NORTH).id, START + 60))
+    assert "input_marked_unseen" in codes(asked(world, made))
+    later = world.decide(
+        world[INSTITUTE].intent("plain/used", inputs=(made,), run="later"), now=float(START + 60)
+    )
+    assert later.standing == "permitted"
+
+
+def test_a_stranger_judges_a_marked_use_again() -> None:
+    world, made = consumer(WARY)
+    revocation = world[NORTH].revoke(credential(world, NORTH).id)
+    world.distribute_records(revocation)
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
+    south.credential(
+        "operator/dpo",
+        classes=("data-protection-officer",),
+        actions=("approve",),
+        assets=(f"{INSTITUTE}/**",),
+    )
+    world.distribute_records(south.credentials["operator/dpo"][1])
+    intent = institute.intent("plain/used", inputs=(made,))
+    institute.holdings.admit([south.approve("operator/dpo", intent)])
+    target = institute.record_materialization(obtain_permit(world, intent))
+    bundle = export_bundle((target.id,), institute.holdings)
+    assert revocation.id in {record.id for record in bundle.records}
+    assert verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES).level == "re-judged"
+
+
+def mark(world: MemoryCoalition, who: str, subject: bytes, weight: int = 0) -> SignedRecord:
+    return world[who].observe(subject, "disputed", claim=ANCESTOR_FAILED, weight=weight)
+
+
+@pytest.mark.parametrize("rules", [RULES, WARY])
+def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> None:
+    world, made = consumer(rules)
+    said = mark(world, NORTH, made)
+    world.distribute_records(said)
+    tracked = asked(world, made)
+    assert tracked.status == ("deferred" if rules == WARY else "permitted")
+    assert ("input_marked_unseen" in codes(tracked)) == (rules == WARY)
+    assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
+
+
+@pytest.mark.parametrize("who", [SOUTH, INSTITUTE, BOARD])
+def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
+    world, made = consumer(WARY)
+    world.distribute_records(mark(world, who, made))
+    tracked = asked(world, made)
+    assert tracked.status == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
+
+
+def test_a_mark_that_was_taken_back_marks_nothing() -> None:
+    world, made = consumer(WARY)
+    said = mark(world, NORTH, made)
+    world.distribute_records(said, world[NORTH].revoke(said.id))
+    assert asked(world, made).status == "permitted"
+
+
+def test_a_mark_said_often_fills_no_vote() -> None:
+    world, made = consumer(RULES)
+    world.distribute_records(
+        *(mark(world, NORTH, made, weight) for weight in range(ADVERSE_PER_VOTE_MAX + 8))
+    )
+    tracked = asked(world, made)
+    assert tracked.status == "permitted"
+    assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
+
+
+def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
+    """Else whoever disputes an intent with this word would be passed over."""
+    world, made = consumer(RULES)
+    intent = world[INSTITUTE].intent("plain/used", inputs=(made,))
+    world.distribute_records(mark(world, INSTITUTE, intent.id))
+    tracked = world.decide(intent)
+    assert tracked.status == "refused"
+    assert "observation_disputed" in codes(tracked)
+
+
+def test_another_dispute_beside_a_mark_bars_as_ever() -> None:
+    world, made = consumer(RULES)
+    world.distribute_records(mark(world, NORTH, made), world[NORTH].observe(made, "disputed"))
+    assert asked(world, made).status == "refused"
+
+
+def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
+    world, made = consumer(RULES)
+    said = mark(world, NORTH, made)
+    world.distribute_records(said)
+    institute = world[INSTITUTE]
+    target = institute.record_materialization(
+        obtain_permit(world, institute.intent("plain/used", inputs=(made,)))
+    )
+    bundle = export_bundle((target.id,), institute.holdings)
+    assert said.id in {record.id for record in bundle.records}
+    assert verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES).level == "re-judged"
+
+
+@pytest.mark.quick
+def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() -> None:
+    world = MemoryCoalition()
+    institute = world[INSTITUTE]
+    made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
+    said = institute.sign_verification(made.id, outcome="failed")
+    world.distribute_records(said, institute.suspend(said.id, START))
+    version = institute.holdings.get(made.id)
+    assert version is not None
+    before, after = (get_version_findings(institute.holdings, version, now) for now in (START - 1, START))
+    assert before == VersionFindings()
+    assert after == VersionFindings(frozenset({"verification_failed"}))
+    assert "verification_failed" in codes(asked(world, made.id))
+
+
+LOW_COUNTS = RULES + (
+    '@id("counts") @mode("restrict") @reason("low_count") @obliges("min_count(column=n, least=5)")\n'
+    'forbid(principal, action == Action::"materialize", resource in DataClass::"plain")\n'
+    'when { context.purpose == "survival_study" };\n'
+)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("rules", "asset", "purposes", "outcome"),
+    [
+        (LOW_COUNTS, "plain/made", ("care", "survival_study"), "quarantined"),
+        (LOW_COUNTS, "plain/made", ("survival_study", "care"), "rolled_back"),
+        (LOW_COUNTS, "plain/made", ("survival_study", "survival_study"), "rolled_back"),
+        # The study may have fewer columns.
+        (RULES, "released", ("care", "survival_study"), "quarantined"),
+        (RULES, "released", ("survival_study", "care"), "rolled_back"),
+    ],
+)
+def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
+    rules: str, asset: str, purposes: tuple[str, str], outcome: str
+) -> None:
+    world = MemoryCoalition(policy=build_policy_body(rules))
+    institute = world[INSTITUTE]
+    previous: bytes | None = None
+    for generation, purpose in enumerate(purposes, 1):
+        items = (OutputPartition(generation=generation, previous=previous),)
+        columns = COLUMNS if asset == "released" else ()
+        group = PartitionGroup(asset=f"{INSTITUTE}/{asset}", items=items, columns=columns, reversible=True)
+        intent = institute.intent(groups=(group,), purpose=purpose, run=f"run-{generation}")
+        previous = institute.record_materialization(obtain_permit(world, intent)).id
+    assert previous is not None
+    world.distribute_records(institute.sign_verification(previous, outcome="failed"))
+    version = institute.holdings.get(previous)
+    assert version is not None
+    answer = retract_failed_version(
+        institute.holdings, institute.node, version, START + 9, is_newest=True, passes_access_check=bool
+    )
+    assert answer is not None
+    assert answer.header.outcome == outcome
+
+
+@pytest.mark.quick
+def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
+    """Two classes of one asset, of which one is written for good."""
+    world = MemoryCoalition()
+    institute = world[INSTITUTE]
+    partitions = ("kept", "sent")
+    previous = dict[str, bytes]()
+    for generation in (1, 2):
+        groups = tuple(
+            PartitionGroup(
+                asset=f"{INSTITUTE}/plain/made",
+                items=(OutputPartition(generation=generation, partition=each, previous=previous.get(each)),),
+                reversible=each == "kept",
+            )
+            for each in partitions
+        )
+        permit = obtain_permit(world, institute.intent(groups=groups, run=f"run-{generation}"))
+        previous = {each: institute.record_materialization(permit, i).id for i, each in enumerate(partitions)}
+    world.distribute_records(
+        *(institute.sign_verification(made, outcome="failed") for made in previous.values())
+    )
+    outcomes: list[str | None] = []
+    for made in previous.values():
+        version = institute.holdings.get(made)
+        assert version is not None
+        answer = retract_failed_version(
+            institute.holdings, institute.node, version, START + 9, is_newest=True, passes_access_check=bool
+        )
+        outcomes.append(answer.header.outcome if answer is not None else None)
+    assert outcomes == ["rolled_back", "quarantined"]
+
+
+@pytest.mark.quick
+def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -> None:
+    world, made = consumer()
+    north = world[NORTH]
+    about = (north.holdings, north.node, north.holdings.get(made), START)
+    world.distribute_records(*invalidation.update_taint_records(*about, [(VersionValidity.WRONG, bytes(32))]))
+    assert invalidation.update_taint_records(*about, knows_origins=False) == ()
+    assert [each.header.kind for each in invalidation.update_taint_records(*about)] == ["revocation"]

@@ -1,0 +1,174 @@
+"""Under observation a project runs exactly as before, and the report leads from there to enforcement."""
+
+from __future__ import annotations
+
+import functools
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pandas as pd
+import pytest
+import trio
+
+import dagster_runs
+from api_calls import run_solo_node
+from comity.dagster_bridge import GovernedFilesIOManager, govern
+from command_line import run_comity
+from dagster_runs import (
+    get_materialization_metadata,
+    get_step_failure,
+    materialize_in_thread,
+    normalize_event_log,
+)
+from fake_node import FakeNode
+from memory_coalition import COLUMNS, NORTH
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+
+
+def lung() -> pd.DataFrame:
+    return pd.DataFrame({name: [1] * 5 + [2] * 5 + [99] for name in COLUMNS})
+
+
+def project() -> list[Any]:
+    """A project that knows nothing of Comity. Policy covers all of its assets but `menu`."""
+    attempts: list[int] = []
+
+    @dg.asset(retry_policy=dg.RetryPolicy(max_retries=1))
+    def patients() -> pd.DataFrame:
+        attempts.append(1)
+        if len(attempts) == 1:
+            raise ValueError("once")
+        return lung().assign(time=len(attempts))
+
+    @dg.asset
+    def released(patients: pd.DataFrame) -> dg.Output[pd.DataFrame]:
+        return dg.Output(patients, metadata={"preview": "inst 99"})
+
+    @dg.asset_check(asset=released)
+    def plausible(released: pd.DataFrame) -> dg.AssetCheckResult:
+        return dg.AssetCheckResult(passed=False, metadata={"rows": len(released)})
+
+    @dg.multi_asset(outs={"a": dg.AssetOut(key=["plain", "a"]), "menu": dg.AssetOut()})
+    def several() -> Iterator[dg.Output[Any]]:
+        yield dg.Output(lung(), "a")
+        yield dg.Output(lung(), "menu")
+
+    @dg.asset(key=["forbidden", "x"], deps=[released])
+    def x() -> None:
+        """It writes its table itself."""
+
+    @dg.asset
+    def pooled(released: pd.DataFrame) -> pd.DataFrame:
+        return released
+
+    return [patients, released, plausible, several, x, pooled]
+
+
+def made_in(result: dg.ExecuteInProcessResult) -> dict[str, str]:
+    """The outcome of each asset that was made; empty for those that no policy decided."""
+    return {
+        name: said.get("comity/outcome", "") for name, said in get_materialization_metadata(result).items()
+    }
+
+
+async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_observation_ends(
+    place: Path,
+) -> None:
+    """`docs/audit-mode.md` has the way of one asset; here are all kinds of steps, side by side."""
+    async with run_solo_node(place) as house:
+        home = house.home.path
+        resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
+
+        async def typed(line: str) -> str:
+            call = functools.partial(run_comity, *shlex.split(line), "--home", home)
+            said = await trio.to_thread.run_sync(call)
+            return said.output + said.errors
+
+        assert "No policy covers clinic-north.example/relesed" in await typed("observe end relesed")
+        await typed("observe start '*/**'")
+        parts = project()
+        govern(dg.Definitions(assets=parts), home=home, purpose="survival_study")
+        assert normalize_event_log(await materialize_in_thread(parts)) == normalize_event_log(
+            await materialize_in_thread(project())
+        )
+        assert await house.call_api(lambda client: client.list_intents(), "reader") == []
+        found = (await house.call_api(lambda client: client.get_audit_mode_report(), "reader"))[
+            "observations"
+        ]
+        assert {each["asset"].partition("/")[2] for each in found} == {
+            *("forbidden/x", "patients", "plain/a", "pooled", "released")
+        }
+        # A retry counts no run twice.
+        assert {each["runs"] for each in found} == {1}
+
+        # One function that makes an enforced asset is enforced as a whole. Observed steps read what is enforced.
+        await typed("observe end patients plain/a")
+        assert made_in(await materialize_in_thread(parts, resources=resources)) == {
+            "patients": "execute",
+            "released": "",
+            "plain/a": "execute",
+            "menu": "execute",
+            "forbidden/x": "",
+            "pooled": "",
+        }
+        # The record of an enforced version does not vouch for data that an observed step has put in its place.
+        await typed("observe start patients")
+        await typed("observe end released")
+        again = await materialize_in_thread(parts, resources=resources, selection=["patients", "released"])
+        said, _ = get_step_failure(again, "released")
+        assert "`comity audit-mode end patients`" in said
+
+
+def _chain() -> list[dg.AssetsDefinition]:
+    @dg.asset
+    def patients() -> int:
+        return 1
+
+    @dg.asset
+    def released(patients: int) -> int:
+        return patients
+
+    @dg.asset
+    def report(released: int) -> int:
+        return released
+
+    return [patients, released, report]
+
+
+def test_a_step_that_no_intent_could_hold_runs_where_no_policy_is_enforced(home: Path) -> None:
+    @dg.asset(partitions_def=dg.StaticPartitionsDefinition(list(map(str, range(10_001)))))
+    def days() -> None: ...
+
+    @dg.asset(deps=[days])
+    def total() -> None: ...
+
+    node = FakeNode(home)
+    node.set_governed_patterns(f"{NORTH}/total")
+    for observed in (False, True):
+        node.set_audit_mode_patterns(*(["*/**"] if observed else []))
+        result = dagster_runs.materialize(node, days, total, select=["total"])
+        assert result.success is observed
+    assert "comity" not in str(normalize_event_log(result))
+
+
+def test_while_the_node_is_down_what_is_under_observation_runs_as_before(home: Path) -> None:
+    node = FakeNode(home)
+    node.set_audit_mode_patterns("*/**")
+    with dg.DagsterInstance.ephemeral() as instance:
+        plain = normalize_event_log(dg.materialize(_chain(), instance=instance))
+        # This is before the node's first start: it has not said yet what policy covers.
+        assert normalize_event_log(dagster_runs.materialize(node, *_chain())) == plain
+        node.set_governed_patterns("*/**")
+        with FakeNode(home, status=500, raw=b"{}").serve():
+            assert normalize_event_log(dagster_runs.materialize(node, *_chain())) == plain
+        node.set_audit_mode_patterns("*/**", f"!{NORTH}/patients", f"!{NORTH}/report")
+        for name, runs in (("patients", False), ("released", True), ("report", False)):
+            result = dagster_runs.materialize(node, *_chain(), select=[name], instance=instance)
+            assert result.success is runs
+    (home / "observed.json").write_text(json.dumps({"all": True}))
+    assert not dagster_runs.materialize(node, *_chain()).success

@@ -1,0 +1,448 @@
+"""Tables in an engine together with Dagster's resources, IO managers, partitions, checks and retries."""
+
+from contextlib import contextmanager
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import pytest
+from dagster_duckdb import DuckDBResource
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+
+import comity
+from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.dagster_bridge.gate.gate import find_gate_options
+from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
+from dagster_runs import get_materialization_metadata, get_step_failure
+from study_coalitions import build_asset_rule
+from warehouse_clinic import CODE, PATIENTS, POLICY, RULES, open_step, run_warehouse_clinic
+
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+ALL = comity.Query("select * from s.patients")
+WARDS = dg.StaticPartitionsDefinition(["A", "B", "C"])
+PASSWORD = "hunter2zq"
+
+
+@pytest.fixture(scope="module")
+def node():
+    listed = '@mode("restrict") @reason("personal") @obliges("without_listed(column=id, list=own/gone)")'
+    with run_warehouse_clinic(POLICY, RULES + build_asset_rule("own/present", listed)) as member:
+        with open_step(
+            member,
+            outputs=[comity.Asset("own/gone", table=comity.Table("gone", duckdb.connect), subject="id")],
+        ) as block:
+            block.write("own/gone", comity.Query("select 9 as id"))
+        yield member
+
+
+class Project:
+    """A project whose assets are the tables of one file of DuckDB, by a pattern."""
+
+    def __init__(self, node, folder):
+        self.node, self.file = node, str(folder / "w.duckdb")
+        self.resources = {"warehouse": DuckDBResource(database=self.file)}
+        self.table = comity.Table("s.{name}", "warehouse")
+        # The IO manager and the resource connect with this setting, and DuckDB takes only one for a file.
+        self.kept = duckdb.connect(self.file, config={"custom_user_agent": "dagster"})
+        self.sql("create schema s")
+
+    def sql(self, *statements):
+        return sorted([self.kept.execute(each).fetchall() for each in statements][-1], key=repr)
+
+    def definitions(self, *assets, **options):
+        @dg.asset
+        def patients() -> None:
+            self.sql("drop table if exists s.patients", PATIENTS.replace("{s}", "s"))
+
+        definitions = dg.Definitions(assets=[patients, *assets], resources=self.resources)
+        given = {"home": self.node.home, "code_root": CODE, "purpose": "study", "data": {"*": self.table}}
+        return govern(definitions, **given | options)
+
+    def run(self, *assets, select=None, run=None, **options):
+        """Run fresh copies of assets as a job. `assets` are functions that make them."""
+        made = self.definitions(*(each() for each in assets), **options)
+        keys = select and [dg.AssetKey(each.split("/")) for each in select]
+        return made.resolve_implicit_global_asset_job_def().execute_in_process(
+            raise_on_error=False, asset_selection=keys, **run or {}
+        )
+
+    def succeeds(self, *assets, **options):
+        result = self.run(*assets, **options)
+        assert result.success, [each.step_failure_data.error for each in result.get_step_failure_events()]
+        return get_materialization_metadata(result)
+
+
+@pytest.fixture
+def project(node, tmp_path):
+    made = Project(node, tmp_path)
+    with made.kept:
+        yield made
+
+
+def asset(key, function, **options):
+    given = {"deps": ["patients"]} if "ins" not in options else {}
+    return lambda: dg.asset(key=key.split("/"), **given | options)(function)
+
+
+def everything() -> comity.Query:
+    return ALL
+
+
+def by_helper():
+    return everything()
+
+
+def code_of(result, name):
+    return get_step_failure(result, name)[1]["comity/causes"][0]["code"]
+
+
+# Connections
+
+
+class Settings(dg.ConfigurableResource):
+    file: str
+
+
+class Own(dg.ConfigurableResource):
+    settings: Settings
+
+    @contextmanager
+    def open(self):
+        with duckdb.connect(self.settings.file, config={"custom_user_agent": "dagster"}) as connection:
+            yield connection
+
+
+@pytest.mark.parametrize("way", ["nested", "at launch", "given itself"])
+def test_a_resource_that_no_step_asks_for_gives_the_connection(project, monkeypatch, way):
+    monkeypatch.setenv("WAREHOUSE_FILE", project.file)
+    settings, run = Settings(file=dg.EnvVar("WAREHOUSE_FILE")), {}
+    if way == "at launch":
+        settings = project.resources["settings"] = Settings.configure_at_launch()
+        run = {"run_config": {"resources": {"settings": {"config": {"file": {"env": "WAREHOUSE_FILE"}}}}}}
+    project.resources["own"] = Own(settings=settings)
+    itself = DuckDBResource(database=dg.EnvVar("WAREHOUSE_FILE"))
+    project.table = comity.Table("s.{name}", itself if way == "given itself" else "own.open")
+    project.succeeds(asset("out/export", everything), run=run)
+    assert project.sql("from s.export")[0] == (1, "A", 3)
+
+
+def test_a_failed_connection_is_retried_and_shows_no_password(project):
+    attempts = []
+
+    def connection():
+        if len(attempts) == 1:
+            raise OSError(f"postgresql://ada:{PASSWORD}@db: connection refused")
+        return project.kept.cursor()
+
+    def counted() -> comity.Query:
+        attempts.append(1)
+        return ALL
+
+    place = {"comity/data": comity.Table("s.export", connection)}
+    options = {"metadata": place, "retry_policy": dg.RetryPolicy(max_retries=1)}
+    result = project.run(asset("out/export", counted, **options))
+    assert [each.step_key for each in result.all_events if each.is_step_up_for_retry] == ["out__export"]
+    text, said = get_step_failure(result, "out__export")
+    assert ("OSError, refused" in text, said["comity/outcome"]) == (True, "unavailable")
+    assert PASSWORD not in "".join(map(dg.serialize_value, result.all_events))
+    attempts.append(1)
+    assert project.run(asset("out/export", counted, **options)).success
+
+
+def test_a_table_in_metadata_survives_selections_and_snapshots(project):
+    from dagster._core.remote_representation.external_data import RepositorySnap
+
+    place = {"comity/data": comity.Table("s.named", "warehouse")}
+    assets = (
+        asset("out/export", everything, metadata=place),
+        asset("out/next", lambda: comity.Query("from s.named"), deps=[["out", "export"]]),
+    )
+    project.succeeds(*assets)
+    said = project.succeeds(*assets, select=["out/next"])["out/next"]
+    assert [each["asset"].partition("/")[2] for each in said["comity/inputs"]] == ["out/export"]
+    snapshot = RepositorySnap.from_def(project.definitions(assets[0]()).get_repository_def())
+    assert "[Table] (unserializable)" in dg.serialize_value(snapshot)
+
+
+# Forms of assets
+
+
+def in_output():
+    return dg.Output(ALL, metadata={"seen": "ada@mail.example"})
+
+
+def in_result():
+    return dg.MaterializeResult(value=everything())
+
+
+def in_graph():
+    @dg.op(ins={"after": dg.In(dg.Nothing)})
+    def text():
+        return ALL.sql
+
+    @dg.op
+    def query(sql):
+        return comity.Query(sql)
+
+    @dg.graph_asset(key=["own", "pseudonyms"], ins={"after": dg.AssetIn("patients", dagster_type=dg.Nothing)})
+    def graph(after):
+        return query(text(after))
+
+    return graph
+
+
+@pytest.mark.parametrize("function", [by_helper, in_output, in_result, None])
+def test_a_query_needs_no_annotation(project, function):
+    for _ in range(2 if function is by_helper else 1):
+        said = project.succeeds(asset("own/pseudonyms", function) if function else in_graph)
+    assert "ada@" not in str((said, project.sql("from s.pseudonyms")))
+    assert len(project.sql("from s.pseudonyms")) == 3
+
+
+def test_a_function_may_return_the_name_of_its_table_and_no_other_text(project):
+    def counted() -> str:
+        project.sql(
+            "create or replace table s.counts as select ward, count(*) as n from s.patients group by 1"
+        )
+        return said
+
+    said = "s.counts"
+    project.succeeds(asset("out/counts", counted))
+    assert "permit=checked" in project.node.version("out/counts")["media_type"]
+    said = "ada@mail.example"
+    assert code_of(project.run(asset("out/counts", counted)), "out__counts") == "restriction_not_enforceable"
+
+
+def test_a_query_of_a_multi_asset_reads_the_table_of_another(project):
+    def both():
+        @dg.multi_asset(
+            outs={name: dg.AssetOut(key=["out", name]) for name in ("first", "second")},
+            deps=["patients"],
+            internal_asset_deps={
+                "first": {dg.AssetKey("patients")},
+                "second": {dg.AssetKey(["out", "first"])},
+            },
+        )
+        def queries():
+            return ALL, comity.Query("select * from s.first where days > 0")
+
+        return queries
+
+    project.succeeds(both)
+    assert project.sql("from s.second") == [(1, "A", 3), (3, "B", 8)]
+
+
+def test_a_blocking_check_keeps_the_old_table_and_checks_verify(project):
+    def failing():
+        return dg.MaterializeResult(value=ALL, check_results=[dg.AssetCheckResult(passed=False)])
+
+    def check():
+        return dg.asset_check(asset="patients", name="filled")(lambda: dg.AssetCheckResult(passed=True))
+
+    spec = dg.AssetCheckSpec("plausible", asset=["out", "checked"], blocking=True)
+    result = project.run(asset("out/checked", failing, check_specs=[spec]), check)
+    assert code_of(result, "out__checked") == "check_failed"
+    assert project.sql("show tables from s") == [("patients",)]
+    assert result.is_node_success("patients_filled")
+
+
+def test_a_list_of_people_is_a_table_too(project):
+    gone = asset(
+        "own/gone", lambda: comity.Query("select 2 as id"), metadata={"comity/subject": "id"}, deps=[]
+    )
+    project.succeeds(gone)
+    project.succeeds(asset("own/present", everything))
+    assert project.sql("select id from s.present") == [(1,), (3,)]
+
+
+def test_a_query_without_a_policy_is_written_whole_and_needs_a_table(project):
+    made = project.succeeds(asset("free", lambda: comity.Query("select 1 as n"), deps=[]), select=["free"])
+    assert (project.sql("from s.free"), made["free"]) == ([(1,)], {})
+    with ungoverned_tests():
+        project.succeeds(asset("out/export", everything))
+    assert len(project.sql("from s.export")[0]) == 4
+    result = project.run(asset("out/export", everything), data={"patients": project.table})
+    assert "no target table is configured" in get_step_failure(result, "out__export")[0]
+
+
+# Partitions
+
+
+def of_wards(context) -> comity.Query:
+    return comity.Query(f"from s.patients where ward in {tuple(context.partition_keys)}")
+
+
+def between(first, last):
+    return {"tags": {"dagster/asset_partition_range_start": first, "dagster/asset_partition_range_end": last}}
+
+
+def by_ward(key):
+    options = {"metadata": {"partition_expr": "ward"}, "backfill_policy": dg.BackfillPolicy.single_run()}
+    return asset(key, of_wards, partitions_def=WARDS, **options)
+
+
+def test_a_backfill_gets_pseudonyms_in_one_run_and_groups_one_by_one(project):
+    result = project.run(by_ward("own/pseudonyms"), by_ward("own/groups"), run=between("A", "B"))
+    assert {"own/pseudonyms[A]", "own/pseudonyms[B]"} < get_materialization_metadata(result).keys()
+    assert project.sql("select count(*) from s.pseudonyms where email like 'p\\_%' escape '\\'") == [(3,)]
+    assert code_of(result, "own__groups") == "partitions_not_mapped"
+
+
+def test_a_reader_verifies_the_partitions_that_were_made(project):
+    assets = (
+        by_ward("out/wards"),
+        asset("out/all", lambda: comity.Query("from s.wards"), deps=[["out", "wards"]]),
+    )
+    project.succeeds(*assets, select=["patients", "out/wards"], run=between("A", "B"))
+    assert len(project.succeeds(*assets, select=["out/all"])["out/all"]["comity/inputs"]) == 2
+    for change, code in (
+        ("insert into s.wards values (4, 'C', 1)", "lineage_missing"),
+        ("delete from s.wards", "content_changed"),
+    ):
+        project.sql(change)
+        assert code_of(project.run(*assets, select=["out/all"]), "out__all") == code
+
+
+def test_partitions_by_day_and_ward_replace_their_own_rows(project):
+    days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-03")
+
+    def rows(context):
+        day, ward = context.partition_key.split("|")
+        return comity.Query(
+            f"select *, timestamp '{day} 12:00' as seen from s.patients where ward = '{ward}'"
+        )
+
+    options = {"metadata": {"partition_expr": {"day": "seen", "ward": "ward"}}}
+    made = asset(
+        "out/days", rows, partitions_def=dg.MultiPartitionsDefinition({"day": days, "ward": WARDS}), **options
+    )
+    for key in ("2024-01-01|A", "2024-01-02|A", "2024-01-01|A"):
+        project.succeeds(made, run={"partition_key": key})
+    assert project.sql("select day(seen), count(*) from s.days group by 1") == [(1, 2), (2, 2)]
+
+
+# Frames
+
+
+def frame():
+    return pd.DataFrame({"id": [1], "email": ["ada@mail.example"]})
+
+
+@pytest.mark.quick
+def test_frames_under_a_pattern_work_as_without_it(project):
+    assets = (
+        asset("own/pseudonyms", frame),
+        asset("own/next", everything, deps=["patients", ["own", "pseudonyms"]]),
+    )
+    assert project.succeeds(*assets)["own/next"]["comity/inputs_not_bound"] == ["own/pseudonyms"]
+
+
+@pytest.mark.parametrize("manager", [dg.FilesystemIOManager, GovernedFilesIOManager])
+def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tmp_path, manager):
+    def both() -> pd.DataFrame:
+        project.sql("create table s.both as from s.patients".replace("s.both", 's."both"'))
+        return frame()
+
+    folder = {"base_dir" if manager is dg.FilesystemIOManager else "base": str(tmp_path)}
+    project.resources["io_manager"] = manager(**folder)
+    assert code_of(project.run(asset("out/both", both)), "out__both") == "staged_column_not_permitted"
+
+
+def test_only_a_frame_in_a_store_of_comity_is_reversible(project, tmp_path):
+    def table() -> pd.DataFrame:
+        return frame()
+
+    project.resources["io_manager"] = GovernedFilesIOManager(base=str(tmp_path))
+    made = (asset(f"out/{each.__name__}", each)() for each in (everything, by_helper, table))
+    assert list(find_gate_options(project.definitions(*made)).stores) == ["out/table"]
+
+
+def reader(function=lambda export: export):
+    return asset("own/read", function, ins={"export": dg.AssetIn(["out", "export"])})
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_an_io_manager_of_a_database_loads_a_verified_table(project, is_declared):
+    project.resources["io_manager"] = DuckDBPandasIOManager(database=project.file, schema="s")
+    assets = asset("out/export", everything), reader()
+    project.succeeds(*assets)
+    options = {"select": ["own/read"], "data": {"*": project.table} if is_declared else {}}
+    said = project.succeeds(*assets, **options)["own/read"]
+    assert (len(said["comity/inputs"]), "comity/inputs_not_bound" in said) == (1, False)
+    project.sql("update s.export set days = 9")
+    assert code_of(project.run(*assets, **options), "own__read") == "content_changed"
+
+
+@pytest.mark.quick
+def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
+    class Other(dg.IOManager):
+        def handle_output(self, context, obj):
+            pass
+
+        def load_input(self, context):
+            return project.kept.sql("from s.export").df()
+
+    project.resources["io_manager"] = Other()
+    assets = asset("out/export", everything), reader()
+    assert "comity/inputs_not_bound" not in project.succeeds(*assets)["own/read"]
+    said = project.succeeds(*assets, select=["own/read"], data={})["own/read"]
+    assert said["comity/inputs_not_bound"] == ["out/export"]
+    result = project.run(*assets, select=["own/read"], data={}, unbound_reads="refuse")
+    assert code_of(result, "own__read") == "input_not_bound"
+
+
+def test_an_old_file_does_not_pass_for_the_verified_table(project, tmp_path):
+    project.resources["io_manager"] = dg.FilesystemIOManager(base_dir=str(tmp_path))
+    project.succeeds(asset("out/export", frame), reader())
+    assert code_of(project.run(asset("out/export", everything), reader()), "own__read") == "input_not_bound"
+
+
+def test_a_version_without_a_digest_needs_no_connection(project):
+    large = {"large/*": comity.Table("s.{name}", "warehouse", digest=False), "*": project.table}
+    assets = asset("large/rows", everything), asset("own/next", frame, deps=[["large", "rows"]])
+    project.succeeds(*assets, data=large)
+    project.succeeds(*assets, select=["own/next"], data={"large/*": comity.Table("s.{name}", lambda: 1 / 0)})
+
+
+# Previews
+
+
+def test_a_preview_never_replaces_the_table_of_production(project, tmp_path):
+    project.node.comity("preview", "start", "pr-1", "--class", "data-steward")
+    export, fewer = (
+        asset("out/export", everything),
+        asset("out/export", lambda: comity.Query(f"{ALL.sql} limit 1")),
+    )
+    with dg.DagsterInstance.ephemeral() as instance:
+        options = {"select": ["out/export"], "run": {"instance": instance}, "credential": "preview/pr-1"}
+        project.succeeds(export, run=options["run"])
+        for writes in ("refuse", "allow"):
+            result = project.run(fewer, preview_writes=writes, **options)
+            assert code_of(result, "out__export") == "preview_not_apart"
+        own = {"out/*": comity.Table("pr.{name}", "warehouse"), "*": project.table}
+        project.succeeds(fewer, preview_writes="allow", data=own, **options)
+    assert (len(project.sql("from s.export")), len(project.sql("from pr.export"))) == (3, 1)
+
+
+def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project):
+    def renamed() -> comity.Query:
+        return comity.Query("with patients as (select email as reach from S.Patients) from patients")
+
+    project.succeeds()
+    result = project.run(asset("out/lax", renamed, deps=[]), select=["out/lax"])
+    assert "not a declared input. Add patients to `deps`" in get_step_failure(result, "out__lax")[0]
+    assert ("lax",) not in project.sql("show tables from s")
+
+
+@pytest.mark.quick
+def test_a_wrong_statement_is_not_repeated(project):
+    def misspelled() -> comity.Query:
+        return comity.Query("select emial")
+
+    result = project.run(asset("out/export", misspelled, retry_policy=dg.RetryPolicy(max_retries=1)))
+    assert not any(event.is_step_up_for_retry for event in result.all_events)
+    text, metadata = get_step_failure(result, "out__export")
+    assert ("emial" in text, metadata["comity/outcome"]) == (True, "refuse")

@@ -1,0 +1,374 @@
+"""Decisions about single people: real Dagster makes indexes, a real node keeps them, `comity why` searches them."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import dagster as dg
+import pandas as pd
+import pyarrow as pa
+import pytest
+import trio
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+from structlog.testing import capture_logs
+
+from api_calls import CODE_DIGEST, build_step_request, run_solo_node, submit_step
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.node.client import (
+    InvalidRequestError,
+    MaterializationRequest,
+    NodeClient,
+    NotFoundError,
+    NotPermittedError,
+    StartRequest,
+)
+from comity.node.client.connections import WORKER_VARIABLES
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.subject_index_schemas import IndexPartRequest
+from comity.node.data_subjects import subject_client
+from comity.node.data_subjects.subject_client import upload_subject_index
+from comity.node.data_subjects.subject_index import SubjectSet, canonicalize_subject
+from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.subject_indexes import write_index_chunk
+from comity.node.views import indexed_versions
+from command_line import run_comity
+from dagster_runs import get_step_failure, normalize_event_log
+from example_project import read_example_definitions
+from in_process_nodes import open_node_group
+from memory_coalition import COLUMNS, NORTH
+from released_pipeline import Pipeline
+from transcripts import DocumentedFile, iter_page_steps
+from worker_host import run_worker_host
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+PAGE = Path(__file__).parents[3] / "docs" / "audit.md"
+SOMEBODY = "patient-4711-x"
+in_thread = trio.to_thread.run_sync
+
+
+@pytest.fixture(autouse=True)
+def log() -> Iterator[list[Any]]:
+    """The lines that nodes log in this process. They must not be in the output of commands."""
+    with capture_logs() as lines:
+        yield lines
+
+
+def deciding(name: str, value: Any, column: Any = "id", metadata: Any = None, **options: Any) -> Any:
+    """An asset of decisions. `value` is its table, or a function that returns it."""
+
+    @dg.asset(key=name.split("/"), metadata={"comity/subject": column, **(metadata or {})}, **options)
+    def decided() -> Any:
+        return value() if callable(value) else value
+
+    return decided
+
+
+def run(
+    home: NodeDirectory | None, assets: list[Any], store: Any, **options: Any
+) -> dg.ExecuteInProcessResult:
+    govern(dg.Definitions(assets), home=home and home.path, purpose="survival_study", wait_max_s=20.0)
+    return dg.materialize(assets, resources={"io_manager": store}, raise_on_error=False, **options)
+
+
+def why(home: NodeDirectory, subject: object, *words: str, status: int = 0) -> Any:
+    return run_comity("why", "--subject", subject, *words, "--home", home.path, "--json", status=status).json
+
+
+def found(home: NodeDirectory, subject: object, *words: str) -> list[tuple[str, str, int]]:
+    decisions = why(home, subject, *words)["decisions"]
+    return sorted((d["asset"].partition("/")[2], d["partition"], d["generation"]) for d in decisions)
+
+
+def files(home: NodeDirectory, base: Path, **options: Any) -> GovernedFilesIOManager:
+    return GovernedFilesIOManager(base=str(base), home=str(home.path), **options)
+
+
+def files_with(folder: Path, text: str) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+
+
+async def beside_a_node(place: Path, test: Callable[[NodeDirectory], None]) -> None:
+    async with run_solo_node(place) as house:
+        await in_thread(test, house.home)
+
+
+def test_one_subject_has_one_text() -> None:
+    same = (4711, "4711", 4711.0, " 4711 ", "4711.0", "4.711e+3", Decimal("4711.00"))
+    assert set(map(canonicalize_subject, same)) == {"4711"}
+    assert [canonicalize_subject(each) for each in ("04711", "4711.5", "1.5e+0")] == [
+        "04711",
+        "4711.5",
+        "1.5e+0",
+    ]
+    assert (
+        canonicalize_subject("Jose\u0301")
+        == canonicalize_subject("Jos\u00e9")
+        != canonicalize_subject("jos\u00e9")
+    )
+    assert canonicalize_subject(UUID(int=1)) == canonicalize_subject(str(UUID(int=1)))
+    assert {canonicalize_subject(each) for each in (None, float("nan"), " ")} == {""}
+    assert {canonicalize_subject(each) for each in (0.5, 2.0**53, float("inf"), True, b"4711", [4711])} == {
+        None
+    }
+
+
+@pytest.mark.slow
+async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def typed(command: str) -> str:
+        if "FINGERPRINT" in command:
+            shown = run_comity("coalition", "show", "--json", "--home", "node").json
+            command = command.replace("FINGERPRINT", shown["fingerprint"])
+        words = shlex.split(command)[1:]
+        return run_comity(*words, *(() if words[0] == "verify" else ("--home", "node"))).output
+
+    def materialize() -> bool:
+        return (
+            Pipeline(Path("definitions.py"), place, "node")
+            .run("patients", "partner_export", "triage")
+            .success
+        )
+
+    monkeypatch.chdir(place)
+    steps = list(iter_page_steps(PAGE.read_text()))
+    (added,) = (each.text for each in steps if isinstance(each, DocumentedFile))
+    project = read_example_definitions().replace(
+        "defs = dg.Definitions(assets=[", f"{added}\n\ndefs = dg.Definitions(assets=[triage, "
+    )
+    (place / "definitions.py").write_text(project)
+    commands = [each for each in steps if not isinstance(each, DocumentedFile)]
+    await in_thread(typed, "comity init clinic.example")
+    async with open_node_group() as here:
+        await here.start(NodeDirectory(place / "node"))
+        assert await in_thread(materialize)
+        for example in commands:
+            example.require_shown(await in_thread(typed, example.command))
+    assert len(commands) == 9
+
+
+@pytest.mark.slow
+async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:
+    # The policy withholds groups of `inst` with few rows: here the last row.
+    lung = pd.DataFrame({name: [1] * 5 + [99] for name in COLUMNS} | {"time": [1, 2, 3, 4, 4, 99]})
+    floats = pd.DataFrame({"id": [12345678901.0, None]})
+
+    def test(home: NodeDirectory) -> None:
+        stores = [
+            files(home, place / "parquet"),
+            files(home, place / "csv", format="csv"),
+            GovernedDuckDBIOManager(database=str(place / "governed.duckdb"), home=str(home.path)),
+            dg.FilesystemIOManager(base_dir=str(place / "pickled")),
+        ]
+        for store in stores:
+            assets = [
+                deciding("released", lung, "time"),
+                deciding("plain/floats", floats),
+                deciding("plain/once", lambda: pa.table({"id": ["a"]}).to_reader()),
+            ]
+            assert run(home, assets, store).success
+        generations = range(1, len(stores) + 1)
+        assert found(home, 4) == [("released", "", n) for n in generations]
+        assert found(home, 12345678901) == [("plain/floats", "", n) for n in generations]
+        assert found(home, "a") == [("plain/once", "", n) for n in generations]
+        assert pd.read_pickle(place / "pickled/plain/once").num_rows == 1  # noqa: S301  the test has written it
+        assert why(home, 99) == {"searched": 12, "decisions": [], "unchecked": []}
+        assert [each["state"] for each in why(home, 4)["decisions"]] == [*["replaced"] * 3, "current"]
+        # Versions with the same subjects have no hash in common.
+        hashes = [path.read_bytes()[-32:] for path in (home.path / "subjects").iterdir()]
+        assert len(set(hashes)) == len(hashes) == 12
+
+    await beside_a_node(place, test)
+
+
+async def test_each_partition_has_its_own_index(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(indexed_versions, "PAGE_RECORDS", 3)
+    table = pd.DataFrame({"id": [1, 2, 2], "ward": ["a", "a", "b"]})
+    tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
+
+    def test(home: NodeDirectory) -> None:
+        stores = {"own": files(home, place), "base": DuckDBPandasIOManager(database=str(place / "db.duckdb"))}
+        for name, store in stores.items():
+            wards = dg.StaticPartitionsDefinition(["a", "b"])
+            asset = deciding(f"plain/{name}", table, "id", {"partition_expr": "ward"}, partitions_def=wards)
+            assert run(home, [asset], store, tags=tags).success
+        assert found(home, 1) == [("plain/base", "a", 1), ("plain/own", "a", 1)]
+        assert len(found(home, 2)) == 4
+        assert found(home, 2, "plain/base@b") == [("plain/base", "b", 1)]
+
+    await beside_a_node(place, test)
+
+
+@pytest.mark.slow
+async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> None:
+    lung = pd.DataFrame({name: [1] * 5 for name in COLUMNS})
+    ran: list[str] = []
+
+    @dg.asset(key=["plain", "itself"], metadata={"comity/subject": "id"})
+    def itself() -> None:
+        ran.append("itself")
+
+    said = {
+        "released": "is missing from the table or is withheld by the permit",
+        "plain__lacking": "is missing from the table",
+        "plain__fraction": "not a string, integer, or UUID",
+        "plain__empty": "empty in every row",
+        "plain__dict": "a dict instead of a table",
+        "plain__none": "cannot inspect its rows",
+        "plain__itself": "cannot inspect its rows",
+    }
+
+    def test(home: NodeDirectory) -> None:
+        for store in (files(home, place / "kept"), dg.FilesystemIOManager(base_dir=str(place / "kept"))):
+            assets = [
+                deciding("released", lung, "age"),
+                deciding("plain/lacking", lung),
+                deciding("plain/fraction", pd.DataFrame({"id": [4711.25]})),
+                deciding("plain/empty", pd.DataFrame({"id": [None], "score": [1]})),
+                deciding("plain/dict", {"id": 1}),
+                deciding("plain/none", None),
+                deciding("plain/misspelled", lung, ["time"]),
+                deciding("scratch", lung, "time"),
+                itself,
+            ]
+            with dg.DagsterInstance.ephemeral() as instance:
+                result = run(home, assets, store, instance=instance)
+                logged = [each.user_message for each in instance.all_logs(result.run_id)]
+            for name, words in said.items():
+                text, metadata = get_step_failure(result, name)
+                assert words in text
+                assert "4711" not in text
+                assert metadata["comity/causes"][0]["code"] == "subjects_not_indexed"
+            assert "expected a column name" in get_step_failure(result, "plain__misspelled")[0]
+            assert any("No subject index was created for scratch" in each for each in logged)
+        assert not ran
+        kept = {path.stem for path in (place / "kept").rglob("[a-z]*") if path.is_file()}
+        assert kept == {"scratch"}
+        assert "None of your asset versions" in run_comity("why", "--subject", 1, "--home", home.path).output
+        assert "is empty" in run_comity("why", "--subject", " ", "--home", home.path, status=2).errors
+        assert "--subject" in run_comity("why", "--home", home.path, status=2).errors
+
+    await beside_a_node(place, test)
+
+
+@pytest.mark.slow
+async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
+    def test(home: NodeDirectory) -> None:
+        names = ("changed", "emptied", "lost", "sound")
+        assets = [deciding(f"plain/{name}", pd.DataFrame({"id": [1, 2]})) for name in names]
+        assert run(home, assets, files(home, place)).success
+        paths = {
+            each["asset"].rpartition("/")[2]: home.get_subject_index_path(bytes.fromhex(each["index"]))
+            for each in why(home, 1)["decisions"]
+        }
+        paths["changed"].write_bytes(paths["changed"].read_bytes()[:-32])
+        paths["emptied"].write_bytes(b"")
+        paths["lost"].unlink()
+        report = why(home, 1, status=1)
+        assert [each["asset"] for each in report["decisions"]] == [f"{NORTH}/plain/sound"]
+        problems = {each["asset"].rpartition("/")[2]: each["problem"] for each in report["unchecked"]}
+        assert problems == {"changed": "changed", "emptied": "changed", "lost": "missing"}
+        shown = run_comity("why", "--subject", 1, "plain/lost", "--home", home.path, status=1).output
+        assert f"Skipped {NORTH}/plain/lost, generation 1" in shown
+        mistyped = why(home, 1, "plain/suond", status=2)["error"]["message"]
+        assert (
+            f"'plain/suond' has a subject index. Similar assets that have one: {NORTH}/plain/sound"
+            in mistyped
+        )
+        # Under another secret nobody would be found. A backup has the right one, and the indexes.
+        write_backup(home, place / "backup")
+        home.data_secret.write_bytes(bytes(32))
+        assert why(home, 1, "plain/sound", status=1)["unchecked"][0]["problem"] == "key_missing"
+        (place / "restored").mkdir()
+        unpack_backup(place / "backup", NodeDirectory(place / "restored"))
+        shutil.copy(NodeDirectory(place / "restored").data_secret, home.data_secret)
+        shutil.copy(place / "restored/subjects" / paths["sound"].name, paths["sound"])
+        assert found(home, 1, "plain/sound") == [("plain/sound", "", 1)]
+        # A version that was found wrong is listed once, and says so.
+        run_comity("verification", "publish", "plain/sound", "--failed", "--home", home.path)
+        assert [each["state"] for each in why(home, 1, "plain/sound")["decisions"]] == ["quarantined"]
+        # If the node cannot keep an index, the version before stays.
+        before = (place / "plain/sound.parquet").read_bytes()
+        home.data_secret.write_bytes(b"cut")
+        result = run(home, [deciding("plain/sound", pd.DataFrame({"id": [3]}))], files(home, place))
+        assert "did not accept the subject index" in get_step_failure(result, "plain__sound")[0]
+        assert (place / "plain/sound.parquet").read_bytes() == before
+
+    await beside_a_node(place, test)
+
+
+@pytest.mark.slow
+async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
+    place: Path, monkeypatch: pytest.MonkeyPatch, log: list[Any]
+) -> None:
+    monkeypatch.setattr(subject_client, "CHUNK_BYTES", 100)
+    sent: list[bytes] = []
+    exchange = NodeClient._send_request
+
+    def noting(client: NodeClient, method: str, path: str, body: bytes | None, *more: Any) -> Any:
+        sent.append(path.encode() + (body or b""))
+        return exchange(client, method, path, body, *more)
+
+    monkeypatch.setattr(NodeClient, "_send_request", noting)
+    async with run_worker_host(place) as served:
+        home, access = served.house.home, await served.issue("etl", "plain/a")
+        with monkeypatch.context() as worker:
+            for name, value in zip(WORKER_VARIABLES, (access.node, access.token, access.ca), strict=True):
+                worker.setenv(name, value)
+            asset = deciding("plain/a", pd.DataFrame({"id": [SOMEBODY, "b", "c"]}))
+            store = GovernedFilesIOManager(base=str(place / "own"), format="csv")
+            result = await in_thread(run, None, [asset], store)
+        report = await in_thread(why, home, SOMEBODY)
+        assert [each["purpose"] for each in report["decisions"]] == ["survival_study"]
+        assert files_with(place, SOMEBODY) == [place / "own/plain/a.csv"]
+        assert "/v1/subject-indexes" in str(log)
+        assert SOMEBODY not in str([sent, normalize_event_log(result), report, log])
+        assert [path.parent for path in files_with(place, '"check"')] == [home.path / "subjects"]
+
+        # A worker gets no key for another asset.
+        answer = await submit_step(served.house, build_step_request("plain/b"))
+        start = (
+            await served.house.call_api(lambda its: its.start_output(StartRequest(answer.intent, "plain/b")))
+        ).start
+        other, subjects = NodeClient.from_worker_access(access), SubjectSet("id", ["a"])
+        part = IndexPartRequest(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
+        for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
+            with pytest.raises(NotPermittedError, match="does not cover"):
+                await in_thread(other._request_json, path, form)
+        with pytest.raises(NotFoundError):
+            await in_thread(upload_subject_index, other, CODE_DIGEST, "", subjects)
+        # A record names only an index that the node has, and that was made for its version.
+        made = MaterializationRequest(answer.intent, start, "plain/b", CODE_DIGEST, 1, "text/csv")
+        for index in (CODE_DIGEST, report["decisions"][0]["index"]):
+            with pytest.raises(InvalidRequestError, match="no index with this digest"):
+                await served.house.call_api(
+                    lambda its, i=index: its.record_materialization(replace(made, subjects=i))
+                )
+
+
+def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
+    home, digest = NodeDirectory(tmp_path), hashlib.sha256(b"abcd").digest()
+    first, last = (
+        IndexPartRequest(CODE_DIGEST, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd"))
+    )
+    with pytest.raises(RequestRefusedError, match="previous part has not been uploaded"):
+        write_index_chunk(home, last)
+    with pytest.raises(RequestRefusedError, match="must lie within the index"):
+        write_index_chunk(home, replace(first, size=2**40))
+    with pytest.raises(RequestRefusedError, match="don't match this digest"):
+        write_index_chunk(home, replace(first, data=b"abcx"))
+    assert [write_index_chunk(home, each) for each in (first, first, last, last)] == [
+        False,
+        False,
+        True,
+        True,
+    ]
+    assert home.get_subject_index_path(digest).read_bytes() == b"abcd"

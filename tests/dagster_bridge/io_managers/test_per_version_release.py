@@ -1,0 +1,222 @@
+"""A release with `each_version`: a version waits, is kept, and leaves only as it was approved."""
+
+from __future__ import annotations
+
+import json
+import re
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pandas as pd
+import pytest
+import trio
+
+from api_calls import create_approver, publish_automation_credential, submit_record
+from comity.attestation.state_machines.releases import (
+    sign_asset_release_approval,
+    sign_version_release_approval,
+)
+from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
+from comity.node.client import CodedReason, NodeClient, ReleaseRequest, VerificationRequest
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
+from comity.node.signing.context import now
+from comity.protocol.bodies.governance import Release
+from comity.protocol.serialization.body_decoding import decode_body
+from command_line import run_comity
+from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from waiting import PollTimer
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+
+OFFICER, ASSET = "data-protection-officer", f"{NORTH}/pooled"
+POLICY = build_policy_body(
+    """@id("base") permit(principal, action, resource);
+    @id("withdrawn") @mode("restrict") @reason("consent")
+    @obliges("without_listed(column=pid, list=plain/withdrawn)")
+    forbid(principal, action == Action::"materialize", resource in DataClass::"pooled");""",
+    releases=(Release("pooled", ("*",), (OFFICER,), each_version=True, critical=("each_version",)),),
+)
+
+
+class Project:
+    """A member's project. North makes `pooled` with a number in it, and South reads that number."""
+
+    def __init__(self, place: Path, house: InProcessNode, member: str, manager: object = None) -> None:
+        self.house, self.place, self.number, self.listed = house, place, 0, ["p9"]
+
+        @dg.asset(key=["plain", "withdrawn"], metadata={"comity/subject": "pid"})
+        def withdrawn() -> pd.DataFrame:
+            return pd.DataFrame({"pid": self.listed})
+
+        @dg.op
+        def count() -> int:
+            self.number += 1
+            return self.number
+
+        @dg.op
+        def rows(number: int) -> pd.DataFrame:
+            return pd.DataFrame({"pid": ["p1", "p2"], "number": number})
+
+        @dg.graph_asset
+        def pooled() -> pd.DataFrame:
+            return rows(count())
+
+        @dg.asset(key=["plain", "read"], ins={"copy": dg.AssetIn([NORTH, "pooled"])})
+        def read(copy: pd.DataFrame) -> pd.DataFrame:
+            self.number = int(copy["number"][0])
+            return copy
+
+        partners = [read, dg.AssetSpec([NORTH, "pooled"], metadata={"comity/asset": ASSET})]
+        self.assets = [withdrawn, pooled] if member == NORTH else partners
+        self.manager = manager or GovernedFilesIOManager(
+            base=str(place / member), exchange=str(place / "shared"), publish=["pooled"], versions=0
+        )
+        self.defs = self.governed(self.assets)
+
+    def governed(self, assets: Any) -> dg.Definitions:
+        defs = dg.Definitions(assets=assets, resources={"io_manager": self.manager})
+        return govern(defs, home=self.house.home.path, purpose="care", wait_max_s=20.0)
+
+    async def make(self, asset: str = "pooled") -> int:
+        call = partial(dg.materialize, self.assets, selection=asset, resources={"io_manager": self.manager})
+        await trio.to_thread.run_sync(call)
+        return self.number
+
+    async def reads(self, generation: int) -> int:
+        """The number that a step reads, once the node has learnt that this version was copied."""
+        waiting = PollTimer(60)
+        while [
+            each.generation
+            for each in await self.house.call_api(NodeClient.list_partner_assets)
+            if each.asset == ASSET
+        ] != [generation]:
+            await waiting.pause_async()
+        return await self.make("plain/read")
+
+    async def copied(self) -> int | None:
+        """Let the sensor look. Returns the number that partners can read then."""
+        (sensor,) = self.defs.sensors or ()
+        await trio.to_thread.run_sync(sensor, dg.build_sensor_context())
+        copy = self.place / "shared" / f"{ASSET}.parquet"
+        return int(pd.read_parquet(copy)["number"][0]) if copy.exists() else None
+
+    def kept(self) -> list[int]:
+        files = (self.place / NORTH / ".results" / "pooled.parquet").glob("?" * 64)
+        return sorted(int(pd.read_parquet(each)["number"][0]) for each in files)
+
+    async def run(self, *words: object, status: int = 0) -> str:
+        call = partial(run_comity, *words, "--home", self.house.home.path, status=status)
+        said = await trio.to_thread.run_sync(call)
+        # The nodes in this process log to the same output.
+        return re.sub(r"(?m)^[0-9-]+ [0-9:]+ \[.*\n?", "", said.output + said.errors)
+
+    async def listed_versions(self) -> dict[int, Any]:
+        rows = json.loads(await self.run("release", "list", "--json"))
+        return {row["generation"]: row for row in rows if "version" in row}
+
+
+async def see_nothing_else_count(north: Project, south: InProcessNode, key: Path, held: str) -> None:
+    """Neither an approval of all versions, nor one of other bytes, nor a partner's officer lets a version out."""
+    row, until = (await north.listed_versions())[1], now() + 600
+    version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
+    theirs = await create_approver(south, key.with_name("theirs.pem"), OFFICER)
+    own, other = create_signing_context(north.house.home), create_signing_context(south.home)
+    credentials = await trio.to_thread.run_sync(
+        lambda: (own.load_credential(held), other.load_credential(theirs))
+    )
+    officer, stranger = (
+        own.load_holder_identity(key, credentials[0]),
+        other.load_holder_identity(key.with_name("theirs.pem"), credentials[1]),
+    )
+    await submit_record(north.house, sign_asset_release_approval(officer, ASSET, "*", until, now()))
+    await submit_record(
+        north.house, sign_version_release_approval(officer, version, bytes(32), "*", until, now())
+    )
+    await submit_record(
+        south, signed := sign_version_release_approval(stranger, version, digest, "*", until, now())
+    )
+    waiting = PollTimer(60)
+    while not await north.house.call_api(
+        lambda client: client.find_records_by_prefix(signed.id.hex()), "reader"
+    ):
+        await waiting.pause_async()
+    assert await north.copied() is None
+
+
+async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -> None:
+    homes, key = create_coalition(place, (NORTH, SOUTH), policy=POLICY), place / "officer.pem"
+    async with run_connected_nodes(homes) as houses:
+        for house in houses.values():
+            await publish_automation_credential(house)
+        north, held = Project(place, houses[NORTH], NORTH), await create_approver(houses[NORTH], key, OFFICER)
+        await north.make("plain/withdrawn")
+        assert [await north.make() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
+        await see_nothing_else_count(north, houses[SOUTH], key, held)
+        with pytest.raises(StepRefused, match="cannot hold pooled for approval in this store"):
+            await (other := Project(place, houses[NORTH], NORTH, dg.InMemoryIOManager())).make()
+        assert other.number == 0
+    with open_store(homes[NORTH].store) as store:
+        execute_pruning_plan(store, plan_pruning(store, now() + 1), lambda _: None)
+    async with run_connected_nodes(homes) as houses:
+        north.house, south = houses[NORTH], Project(place, houses[SOUTH], SOUTH)
+        rows, officer = await north.listed_versions(), ("--key", key, "--credential", held)
+        approve = partial(north.run, "release", "approve", "pooled", *officer)
+        assert "add --yes" in await approve(status=2)
+        # An approval that is withdrawn in time lets nothing out.
+        record = json.loads(await approve("--yes", "--json"))["record"]
+        assert "comity_copies sensor copies it" in await north.run("why", "pooled")
+        approved = (await north.listed_versions())[4]
+        assert 6 * 86_400 < approved["until"] - now() <= 7 * 86_400
+        await north.run("release", "withdraw", record, *officer)
+        record = json.loads(await approve("--version", rows[2]["version"][:8], "--json"))["record"]
+        assert (await north.copied(), north.kept(), await south.reads(2)) == (2, [2, 3, 4], 2)
+        asked = await north.house.call_api(
+            lambda client: client.check_release(ReleaseRequest(rows[2]["version"], "*"))
+        )
+        copy = await trio.to_thread.run_sync(create_signing_context(homes[NORTH]).load_record, asked.record)
+        assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
+        assert "generation 2, approved by person/" in await north.run("uses", "pooled")
+        older = await north.house.call_api(
+            lambda client: client.check_release(ReleaseRequest(rows[1]["version"], "*"))
+        )
+        assert "a newer version was already copied" in older.causes[0].message
+
+        await north.run("release", "decline", "pooled", "--reason", "too few", "--yes", *officer)
+        assert "declined it: " in await north.run("why", "pooled")
+        # The same list again changes nothing. A withdrawal of consent outdates the approved version.
+        await north.make("plain/withdrawn")
+        await approve("--yes")
+        north.listed = ["p2"]
+        await north.make("plain/withdrawn")
+        assert (await north.copied(), north.kept()) == (2, [2])
+        said = await north.run("release", "list")
+        assert "not stored on this node" not in said
+        assert (
+            "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in said
+        )
+
+        await north.make()
+        await approve("--yes")
+        failed = VerificationRequest("pooled", "failed", checks=[CodedReason("row_count_wrong")])
+        await north.house.call_api(lambda client: client.publish_verification(failed), "operator")
+        assert (await north.copied(), north.kept()) == (2, [2])
+        await north.make()
+        await approve("--yes")
+        assert (await north.copied(), north.kept(), await south.reads(6)) == (6, [6], 6)
+        await north.make()
+        await approve("--yes")
+        await north.run("observe", "start", "plain/withdrawn")
+        assert await north.copied() == 6
+        await north.run("observe", "end", "plain/withdrawn")
+        assert "the list plain/withdrawn may have changed in audit mode" in await north.run("release", "list")
+        await north.make("plain/withdrawn")
+        await north.make()
+        await approve("--yes")
+        await north.run("owner-policy", "publish", "--consent", "*=live")
+        assert (await north.copied(), north.kept()) == (6, [6])
+        assert f"{NORTH} has changed its owner policy" in await north.run("why", "pooled")
+        merged = dg.Definitions.merge(north.defs, north.governed([]))
+        assert [each.name for each in merged.get_repository_def().sensor_defs] == ["comity_copies"]

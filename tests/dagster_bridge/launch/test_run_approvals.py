@@ -1,0 +1,142 @@
+"""Runs that wait for a person's approval, also two that ask for the same: a real queue, and a real node."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import trio
+
+from api_calls import run_solo_node
+from comity.dagster_bridge.launch.coordinator import RELAUNCH_DELAY_S_MIN
+from comity.node.client import MaterializationRequest, StartRequest
+from comity.protocol.serialization.identifiers import sha256
+from command_line import run_comity
+from dagster_queue import RunQueue, open_run_queue
+from in_process_nodes import DEADLINE_S, InProcessNode
+from waiting import PollTimer
+from web_ui_actions import issue_browser_credential
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+
+DEFINITIONS = """
+import dagster as dg
+from comity.dagster_bridge import govern
+
+ASSETS
+
+defs = dg.Definitions(assets=[made])
+govern(defs, home="{home}", purpose="care", code_root="{root}")
+"""
+
+POOLED = "@dg.asset(name='pooled')\ndef made(): ..."
+TOGETHER = "@dg.multi_asset(specs=[dg.AssetSpec('pooled'), dg.AssetSpec(['plain', 'a'])])\ndef made(): ..."
+
+
+@dataclass
+class Approved:
+    """A queue whose runs wait for a person, who approves them."""
+
+    made: RunQueue
+    house: InProcessNode
+    officer: tuple[object, ...]
+
+    def until(self, holds: Callable[[], bool]) -> None:
+        """Let the queue's daemon go round until something is so."""
+        wait = PollTimer(DEADLINE_S)
+        while not holds():
+            wait.pause()
+            self.made.run_daemon_iterations()
+
+    def held(self, run: str) -> str:
+        """Let a run wait for a person. Answers with the intent that it waits for."""
+        self.until(lambda: "data-protection-officer" in self.made.get_comity_tags(run).get("needs", ""))
+        assert self.made.get_status(run) == "QUEUED"
+        return self.made.get_comity_tags(run)["intent"]
+
+    def approve(self, intent: str) -> None:
+        run_comity("approve", intent, *self.officer, "--yes", "--home", self.house.home.path)
+
+    def launched(self, run: str) -> None:
+        self.until(lambda: run in self.made.launched_run_ids)
+
+    def make(self, intent: str) -> None:
+        """Do the work that was permitted, as the process of a run does."""
+        client = self.house.create_client()
+        started = client.start_output(StartRequest(intent, "pooled"))
+        made = MaterializationRequest(
+            intent, started.start, "pooled", sha256(b"pooled").hex(), 6, "text/csv", rows=1
+        )
+        client.record_materialization(made)
+
+
+async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str = POOLED) -> None:
+    async with run_solo_node(place) as house:
+        home, key = house.home.path, place / "officer.pem"
+        definitions = place / "equal_definitions.py"
+        definitions.write_text(DEFINITIONS.format(home=home, root=place).replace("ASSETS", assets))
+        run_comity("key", "new", key)
+        public = json.loads((place / "officer.pub.json").read_text())
+        credential = await issue_browser_credential(house, place, public, assets=("*/pooled", "*/plain/**"))
+        officer = ("--key", key, "--credential", credential.id.hex())
+
+        def visited() -> None:
+            with open_run_queue(place / "dagster", definitions, home) as made:
+                visit(Approved(made, house, officer))
+
+        await trio.to_thread.run_sync(visited)
+
+
+async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approval_of_its_own(
+    place: Path,
+) -> None:
+    def visit(desk: Approved) -> None:
+        first = desk.made.submit("pooled")
+        intent = desk.held(first)
+        desk.approve(intent)
+        desk.launched(first)
+        # Its process has not begun: so far nothing was started under the permit.
+        second = desk.made.submit("pooled")
+        another = desk.held(second)
+        assert another != intent
+        assert list(desk.made.launched_run_ids) == [first]
+        # What the first one makes is no longer to be made: the officer is asked for the next version.
+        desk.make(intent)
+        desk.made.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
+        desk.until(lambda: desk.made.get_comity_tags(second)["intent"] != another)
+        newest = desk.held(second)
+        assert [row["intent"] for row in desk.house.create_client("reader").list_waiting_intents()] == [
+            newest
+        ]
+        desk.approve(newest)
+        desk.launched(second)
+
+    await among_runs(place, visit)
+
+
+async def test_what_was_approved_for_a_run_that_came_to_nothing_is_the_next_ones(place: Path) -> None:
+    def visit(desk: Approved) -> None:
+        first = desk.made.submit("pooled")
+        desk.approve(desk.held(first))
+        desk.launched(first)
+        desk.made.instance.report_run_failed(desk.made.get_run(first))
+        second = desk.made.submit("pooled")
+        desk.launched(second)
+
+    await among_runs(place, visit)
+
+
+async def test_assets_that_are_made_only_together_wait_for_what_one_of_them_needs(place: Path) -> None:
+    def visit(desk: Approved) -> None:
+        run = desk.made.submit("pooled", "plain/a")
+        desk.approve(desk.held(run))
+        desk.launched(run)
+
+    await among_runs(place, visit, TOGETHER)

@@ -1,0 +1,224 @@
+"""`docs/masking.md`: each obligation does to its table what the page shows. And the rules by which they meet."""
+
+from __future__ import annotations
+
+import hmac
+import re
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate_rules
+from comity.attestation.policy.lint import PolicyNames, lint_rules
+from comity.attestation.policy.rules import compile_rules
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import FilterListValues, PermitValues
+from comity.node.coalition.governance_files import read_policy
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.decision_inputs.extracts import EXTRACTS
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
+from comity.steps.tables.formats import UnwritableError
+from memory_coalition import build_policy_body
+
+PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
+REFERENCE = (Path(__file__).parents[2] / "docs/policy-reference.md").read_text()
+OBLIGATIONS = dict(re.findall(r"^\| `(.+)` \| `(\w+\(.+\))` \|$", REFERENCE, re.MULTILINE))
+"""The obligation that each line of the page becomes."""
+EXAMPLE = re.compile(r"^(.+)\n```\n(?:(?!```).*\n)+```text\nbefore +\| +after\n((?:.+\n)+?)```", re.MULTILINE)
+"""Matches the last setting of a TOML block, and the before-and-after table that follows the block."""
+EXAMPLES = [(OBLIGATIONS[line], table) for line, table in EXAMPLE.findall(PAGE)]
+IN_WORDS = [
+    ("coarser(columns=admitted, to=month)", "admitted | admitted\n1984-03-12 | 1984-03"),
+    ("coarser(columns=zip, first=2)", "zip | zip\n01067 | 01"),
+    ("coarser(columns=age|cost, step=10)", "age cost | age cost\n47 1299 | 40 1290"),
+    ("without_flagged(class=opt_out)", "days refused | days refused\n306 no | 306 no\n455 yes |"),
+]
+"""Forms that the page describes without a table."""
+KEY = bytes(range(32))
+VALUES = PermitValues(
+    {"own": KEY}, {"withdrawals": FilterListValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
+)
+CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst": "quasi_identifier"}
+
+
+def rules(obliges: str) -> str:
+    (rule,) = re.findall(r"```cedar\n(.*?)```", REFERENCE, re.DOTALL)
+    base = '@id("base") permit(principal, action, resource);\n'
+    rule = re.sub(r"\nwhen .*;", ";", rule)
+    return base + re.sub(r'@obliges\(".*"\)', lambda _: f'@obliges("{obliges}")', rule)
+
+
+def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> PermittedOutput:
+    request = PolicyRequest(
+        *("spiffe://a.example/x", "a.example", "automation", "a.example/t", "a.example", "production"),
+        context=ContextFacts(purpose="care", tier=1, fresh=False, weight=1, ticket=False),
+        data_classes=("outgoing",),
+        columns=tuple(ColumnFacts(name, CLASSES.get(name, "plain")) for name in columns),
+        resolves_column_names=names_columns,
+    )
+    terms = [
+        CodedReason(each.code, dict(each.parameters))
+        for each in evaluate_rules(compile_rules(rules(obliges)), request).obligations
+    ]
+    return PermittedOutput("t", "", "restrict", columns, all_columns=True, obligations=terms, values=VALUES)
+
+
+def changed(obliges: str, **columns) -> dict:
+    return restrict_table(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
+
+
+def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
+    entry = AssetRule(
+        "*/t", "outgoing", tuple(ColumnClass(name, CLASSES.get(name, "plain")) for name in columns)
+    )
+    found = lint_rules(rules(obliges), PolicyNames.from_policy(build_policy_body(assets=(entry,))))
+    return [(each.severity, each.code, each.hint) for each in found]
+
+
+@pytest.mark.parametrize(
+    ("obliges", "shown"), EXAMPLES + IN_WORDS, ids=[each[0] for each in EXAMPLES + IN_WORDS]
+)
+def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> None:
+    (names, *before), (_, *after) = (
+        [line.split("|")[side].split() for line in shown.splitlines()] for side in (0, 1)
+    )
+    columns = {
+        name: [int(cell) if re.fullmatch("[1-9][0-9]*", cell) else cell for cell in cells]
+        for name, cells in zip(names, zip(*before, strict=True), strict=True)
+    }
+    made = changed(obliges, **columns)
+    rows = [
+        [re.sub(r"^(p_\w{6})\w{26}$", r"\1...", str(cell)) for cell in row]
+        for row in zip(*made.values(), strict=True)
+    ]
+    assert rows == [row for row in after if row]
+    assert problems(obliges, *names) == []
+    table = pa.table(made)
+    require_within_permit(wrap_arrow_table(table), permit(obliges, names))
+    if obliges.startswith(("pseudonym", "coarser", "fixed")):
+        with pytest.raises(UnwritableError, match="have not been replaced as the permit"):
+            require_within_permit(wrap_arrow_table(pa.table(columns)), permit(obliges, names))
+
+
+@pytest.mark.parametrize("line", OBLIGATIONS)
+def test_a_line_becomes_the_obligation_that_the_reference_names(line: str, tmp_path: Path) -> None:
+    file = tmp_path / "policy.toml"
+    file.write_text(f'[[assets]]\npattern = "*/t"\ndata_class = "outgoing"\n{line}\n')
+    compiled = re.findall(r'@obliges\("(.*?)"\)([^;]*)', read_policy(file).policy.rules)
+    # A line that filters rows has a second rule, for the extracts that agents and offers read.
+    is_filter = not line.startswith(("pseudonym", "generalize", "mask"))
+    expected = [(OBLIGATIONS[line], False), *([(OBLIGATIONS[line], True)] if is_filter else [])]
+    assert [(obliges, f"/{EXTRACTS}/*/t" in rule) for obliges, rule in compiled] == expected
+
+
+def test_the_page_has_every_obligation() -> None:
+    assert {obliges.partition("(")[0] for obliges, _ in EXAMPLES} == set(VALUE_OBLIGATIONS)
+
+
+def test_the_strictest_obligation_wins_in_any_letter_case() -> None:
+    assert changed("coarser(columns=X, first=3); pseudonym(columns=x); fixed(columns=X)", x=["abcd"]) == {
+        "x": [None]
+    }
+    assert changed("coarser(columns=x, first=3); pseudonym(columns=X)", x=["abcd"])["x"][0].startswith("p_")
+    assert changed("coarser(columns=x, first=3); coarser(columns=x, first=1)", x=["abcd"]) == {"x": ["a"]}
+    assert changed("coarser(columns=x, step=4); coarser(columns=x, step=6)", x=[23]) == {"x": [12]}
+    assert changed("fixed(columns=x, value=a); fixed(columns=x, value=b)", x=["c"]) == {"x": [None]}
+    for two in (
+        "pseudonym(columns=x); pseudonym(columns=x, key=shared)",
+        "coarser(columns=x, first=2); coarser(columns=x, to=year)",
+    ):
+        with pytest.raises(UnwritableError, match="two rules"):
+            changed(two, x=["1984"])
+
+
+def test_equal_values_have_one_pseudonym_and_one_year() -> None:
+    expected = "p_" + hmac.new(KEY, b"4711", "sha256").hexdigest()[:32]
+    for same in (
+        [4711, None],
+        [4711.0, float("nan")],
+        [" 4711", ""],
+        pa.array(["4711", None]).dictionary_encode(),
+    ):
+        assert changed("pseudonym(columns=x)", x=same) == {"x": [expected, None]}
+    midnight = datetime(2000, 1, 1, 0, 30, tzinfo=timezone(timedelta(hours=1)))
+    for same in ([midnight], [midnight.astimezone(UTC)], ["1999-12-31"], [midnight.isoformat()], [1999]):
+        assert changed("coarser(columns=x, to=year)", x=same) == {"x": [1999]}
+    for unfit in ([19991231], ["31.12.1999"], [[1999]], [True]):
+        with pytest.raises(UnwritableError, match="column 'x'") as caught:
+            changed("coarser(columns=x, to=year)", x=unfit)
+        assert "1999" not in str(caught.value)
+
+
+def test_a_class_becomes_columns_or_nothing_is_written() -> None:
+    assert changed("fixed(class=identifier)", **{"id": [1], "a|b": [2], "a": [3]}) == {
+        "id": [None],
+        "a|b": [None],
+        "a": [3],
+    }
+    table = pa.table({"id": [1]})
+    for unmet in (
+        permit("fixed(class=identifier)", ["id"], names_columns=False),
+        permit("without_flagged(class=opt_out)", ["id"]),
+    ):
+        with pytest.raises(UnwritableError, match="the columns with that class are unknown"):
+            restrict_table(table, unmet)
+    with pytest.raises(UnwritableError, match="no such column"):
+        restrict_table(table, permit("pseudonym(columns=patient_id)", []))
+
+
+@pytest.mark.parametrize(
+    ("column", "better"),
+    [
+        ("dateOfBirth", "coarser(columns=dateOfBirth, to=year)"),
+        ("PLZ", "coarser(columns=PLZ, first=2)"),
+        ("patient_sex", "fixed(columns=patient_sex)"),
+        ("inst", "fixed(columns=inst)"),
+        ("birth_certificate_no", ""),
+        ("email", ""),
+    ],
+)
+def test_lint_refuses_a_pseudonym_that_can_be_guessed(column: str, better: str) -> None:
+    assert problems(f"pseudonym(columns={column})", column) == [
+        ("error", "pseudonym_guessable", better)
+    ] * bool(better)
+
+
+def test_lint_finds_obligations_that_do_nothing() -> None:
+    assert problems("pseudonym(class=quasi_identifier)", "inst")[0][1] == "pseudonym_guessable"
+    for wrong in ("coarser(columns=x)", "coarser(columns=x, step=0)", "pseudonym", "only_listed(column=x)"):
+        assert problems(wrong, "x") == [("error", "obligation_malformed", "")]
+    for missing in ("pseudonym(columns=y)", "without_flagged(columns=x|y)"):
+        assert problems(missing, "x") == [("warning", "unknown_column", "")]
+    assert problems("fixed(class=identifer)", "id") == [("error", "obligation_malformed", "identifier?")]
+    assert problems("without_listed(column=x, list=t)", "x") == [("warning", "list_of_itself", "")]
+
+
+def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
+    with pytest.raises(UnwritableError, match="Apply the list before the column is pseudonymized"):
+        changed("without_listed(column=x, list=withdrawals)", **changed("pseudonym(columns=x)", x=[4712]))
+
+
+def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
+    (hidden,) = changed("pseudonym(columns=x)", x=[4712])["x"]
+    listed = FilterListValues(KEY, hmac.digest(KEY, hidden.encode(), "sha256")[:16], has_pseudonyms=True)
+    permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
+    permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
+    for column in ([hidden, None], [None]):
+        assert not restrict_table(pa.table({"x": column}), permitted).table.num_rows
+    with pytest.raises(UnwritableError, match="the list contains pseudonyms"):
+        restrict_table(pa.table({"x": [4712]}), permitted)
+
+
+def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
+    frame = pd.DataFrame({"x": [4711]})
+    frame.attrs["ids"] = [4711]
+    table = restrict_table(frame, permit("pseudonym(columns=x)", ["x"])).table
+    assert convert_to_kind(table, get_default_table_kind(frame)).attrs == {}
+    assert "4711" not in str(table.schema.metadata)

@@ -1,0 +1,72 @@
+"""`docs/quickstart.md` from an existing project to governed runs: typed as it stands, by real programs."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from example_project import QUICKSTART
+from quick_terminal import QuickTerminal
+from transcripts import DocumentedCommand, DocumentedFile, iter_page_steps
+
+pytestmark = pytest.mark.slow
+
+CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127.0.0.1:0"}
+"""The node of a test listens on any free port, also if other tests make nodes at the same time."""
+
+
+def edit_rules(page: str, folder: Path) -> None:
+    """Make the change that the page has people make in an editor."""
+    (entry,) = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-2])
+    assert proposed in policy.read_text()
+    policy.write_text(policy.read_text().replace(proposed, entry))
+
+
+def try_rules(terminal: QuickTerminal) -> None:
+    """Type the commands of `docs/policies.md`, except for the one that the quickstart has, too."""
+    for step in iter_page_steps(QUICKSTART.with_name("policies.md").read_text()):
+        if step.command != "comity policy publish":
+            step.require_shown(terminal.type(step.command))
+
+
+def test_from_a_project_to_a_governed_one(place: Path) -> None:
+    page, terminal, tables = QUICKSTART.read_text(), QuickTerminal(place), list[list[str]]()
+    try:
+        for step in iter_page_steps(page):
+            if isinstance(step, DocumentedFile):
+                (place / step.name).write_text(step.text)
+                continue
+            if step.command.startswith("comity policy publish"):
+                edit_rules(page, place / "comity")
+            said = terminal.type(CHOSEN.get(step.command, step.command))
+            step.require_shown(said)
+            if "read_pickle" in step.command:
+                assert said.split() == " ".join(step.shown).split()
+                tables.append(step.shown[0].split())
+        try_rules(terminal)
+    finally:
+        terminal.type("comity node stop")
+        terminal.close()
+    assert tables == [["email", "ward", "days"]]
+
+
+def test_readme_example_matches_the_quickstart() -> None:
+    readme, quickstart = (QUICKSTART.parents[1] / "README.md").read_text(), QUICKSTART.read_text()
+    project, entry = (
+        re.findall(rf"^```{language}\n.*?^```$", quickstart, re.MULTILINE | re.DOTALL)[0]
+        for language in ("python", "toml")
+    )
+    assert project in readme
+    assert entry in readme
+    tested = {
+        step.command: step.shown
+        for step in iter_page_steps(quickstart)
+        if isinstance(step, DocumentedCommand)
+    }
+    (session,) = re.findall(r"^```console\n.*?^```$", readme, re.MULTILINE | re.DOTALL)
+    for step in iter_page_steps(session):
+        assert isinstance(step, DocumentedCommand)
+        step.require_shown("\n".join(tested[step.command]))

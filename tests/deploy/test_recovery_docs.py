@@ -1,0 +1,55 @@
+"""docs/recovery.md: its commands are those of `comity`, and a backup and a restore work as it types them."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from comity.node.node_dir.node_directory import NodeDirectory
+from command_line import run_comity
+from doc_commands import extract_commands, find_invalid_commands
+from in_process_nodes import create_coalition, create_short_temp_dir
+from memory_coalition import NORTH
+from system_tools import ROOT
+
+PAGE = (ROOT / "docs/recovery.md").read_text()
+
+
+def section(heading: str) -> str:
+    return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+@pytest.mark.parametrize(
+    "heading", ["Back up", "Restore", "Disk was reverted to an earlier state", "Lost key", "Stolen key"]
+)
+def test_each_loss_has_commands_that_exist(heading: str) -> None:
+    assert extract_commands(section(heading))
+    assert find_invalid_commands(section(heading)) == []
+
+
+def test_the_page_is_reached_from_the_page_on_operating() -> None:
+    assert "(recovery.md#back-up)" in (ROOT / "docs/operate.md").read_text()
+
+
+def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
+    with create_short_temp_dir() as place:
+        old, new = create_coalition(place, (NORTH,))[NORTH], NodeDirectory(place / "new")
+        words = {
+            "/backups/comity.backup": place / "backup",
+            "DIR": new.path,
+            "FILE": old.get_key_path("organization"),
+        }
+
+        def run(line: str, *more: object) -> str:
+            return run_comity(*(words.get(word, word) for word in shlex.split(line)[1:]), *more).output
+
+        run(extract_commands(section("Back up"))[0], "--home", old.path)
+        restore, doctor, confirm = extract_commands(section("Restore"))[:3]
+        run(restore)
+        assert "comity node restore --confirm" in run(doctor)
+        run(confirm)
+        assert "comity node restore --confirm" not in run(doctor)
+        new.get_key_path("node").unlink()
+        run(extract_commands(section("Lost key"))[-1], "--home", new.path)
+        assert "ERROR" not in run(doctor)

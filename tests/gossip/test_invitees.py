@@ -1,0 +1,185 @@
+"""A guest reaches the node that expects it, directly or through a relay, and reaches nothing else."""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from comity.gossip import libp2p_invitees
+from comity.gossip.invitees import InviteeRequestError, InviteeRequestSender, derive_invitee_key
+from comity.gossip.libp2p_host import (
+    HANDSHAKE_BYTES_MAX,
+    READ_COST_BYTES,
+    build_host,
+    derive_peer_id,
+    run_host,
+)
+from comity.gossip.libp2p_invitees import INVITEE_CONNECTIONS_MAX, INVITEES_PER_PEER_MAX, connect_to_inviter
+from comity.gossip.transport import ConnectionFault
+from comity.protocol.errors import TransportError
+from comity.protocol.limits import FRAME_BYTES_MAX
+from gossip_listeners import echo_payload
+from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_public_key, derive_seed
+
+SEED = derive_seed("guest")
+
+
+async def backwards(payload: bytes) -> bytes:
+    if payload == b"fail":
+        raise ValueError
+    return payload[::-1]
+
+
+class Invitation:
+    """North expects a guest, who comes directly or through south."""
+
+    def __init__(
+        self, nursery: trio.Nursery, north: TransportNode, south: TransportNode, *, is_relayed: bool
+    ) -> None:
+        self.nursery, self.north, self.south, self.is_relayed = nursery, north, south, is_relayed
+        self.scope = trio.CancelScope()
+
+    async def expect(self, seed: bytes = SEED) -> Any:
+        async def receive(task_status: trio.TaskStatus[bool]) -> None:
+            transport: Any = self.north.transport
+            via = self.south.name if self.is_relayed else None
+            with trio.CancelScope() as self.scope:
+                await transport.serve_invitee(
+                    derive_invitee_key(seed), backwards, via, task_status=task_status
+                )
+
+        return await self.nursery.start(receive)
+
+    def visit(
+        self, seed: bytes = SEED, host: str = "north"
+    ) -> AbstractAsyncContextManager[InviteeRequestSender]:
+        if self.is_relayed:
+            return connect_to_inviter(
+                seed, derive_public_key(host), self.south.peer.addresses, self.south.key
+            )
+        return connect_to_inviter(seed, derive_public_key(host), self.north.peer.addresses)
+
+    async def fault(self, seed: bytes = SEED, host: str = "north") -> ConnectionFault | None:
+        try:
+            async with self.visit(seed, host):
+                return None
+        except InviteeRequestError as exc:
+            return exc.fault
+
+    async def until(self, fault: ConnectionFault | None) -> None:
+        with trio.fail_after(4 * DEADLINE_S):
+            while await self.fault() is not fault:
+                await trio.testing.wait_all_tasks_blocked(0.1)
+
+
+@pytest.fixture(params=["direct", "relayed"])
+async def invitation(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Invitation:
+    north, south = await TransportHarness("noise", nursery).start_pair(echo_payload, echo_payload)
+    made = Invitation(nursery, north, south, is_relayed=request.param == "relayed")
+    assert await made.expect() is True
+    return made
+
+
+only_direct = pytest.mark.parametrize("invitation", ["direct"], indirect=True)
+only_relayed = pytest.mark.parametrize("invitation", ["relayed"], indirect=True)
+
+
+@pytest.mark.mostly_slow(2)
+async def test_a_guest_is_answered_until_the_invitation_ends(
+    invitation: Invitation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
+    large = bytes(range(256)) * 5_000
+    async with invitation.visit() as ask:
+        assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
+        with pytest.raises(InviteeRequestError, match="without responding"):
+            await ask(b"fail", timeout_s=DEADLINE_S)
+        assert await ask(b"", timeout_s=DEADLINE_S) == b""
+        invitation.scope.cancel()
+        await invitation.until(ConnectionFault.TURNED_AWAY)
+        with pytest.raises(InviteeRequestError) as ended:
+            await ask(b"ab", timeout_s=DEADLINE_S)
+    assert ended.value.fault is ConnectionFault.TURNED_AWAY
+
+
+async def test_a_wrong_secret_a_wrong_key_and_a_stopped_node_are_told_apart(invitation: Invitation) -> None:
+    assert await invitation.fault(derive_seed("stranger")) is ConnectionFault.TURNED_AWAY
+    assert await invitation.fault(host="west") is ConnectionFault.OTHER_KEY
+    await (invitation.south if invitation.is_relayed else invitation.north).stop()
+    assert await invitation.fault() is ConnectionFault.UNREACHABLE
+
+
+@only_direct
+async def test_a_guest_gets_no_connection_of_a_member(invitation: Invitation) -> None:
+    door = invitation.north
+    host = build_host(SEED, "noise")
+    swarm: Any = host.get_network()
+    swarm.members = frozenset({derive_peer_id(door.key)})
+    async with run_host(host, swarm, ()):
+        with pytest.raises(TransportError, match="mux"):
+            await swarm.dial(door.peer.addresses[0], derive_peer_id(door.key))
+
+
+@pytest.mark.slow
+@only_direct
+async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_length(
+    invitation: Invitation,
+) -> None:
+    guests = [
+        libp2p_invitees._InviteeClient(
+            SEED, [derive_public_key("north")], invitation.north.peer.addresses, trio.open_tcp_stream
+        )
+        for _ in range(INVITEE_CONNECTIONS_MAX + 1)
+    ]
+    oldest, *_, newest = [await guest.open_connection() for guest in guests]
+    began = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for guest in guests[1:] * 3:
+            nursery.start_soon(lambda guest=guest: guest.send_request(b"a", timeout_s=DEADLINE_S))
+    # Load can only make this longer.
+    assert (
+        trio.current_time() - began
+        >= 2 * 3 * INVITEE_CONNECTIONS_MAX / libp2p_invitees.INVITEE_MESSAGES_PER_S
+    )
+    await newest.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    for pipe in (oldest, newest):
+        with trio.fail_after(DEADLINE_S), pytest.raises(TransportError):
+            await pipe.read()
+    for guest in guests:
+        guest.close()
+
+
+@pytest.mark.slow
+@only_relayed
+async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connected(
+    invitation: Invitation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(libp2p_invitees, "ADMIT_RETRY_DELAY_S", 0.1)
+    north, south = invitation.north, invitation.south
+    south.transport.set_peers([])
+    await invitation.until(ConnectionFault.TURNED_AWAY)
+    south.transport.set_peers([north.peer])
+    await invitation.until(None)
+    further = [await invitation.expect(derive_seed(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)]
+    assert further == [True] * (INVITEES_PER_PEER_MAX - 1) + [False]
+
+
+@only_relayed
+async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
+    invitation: Invitation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
+    south, answers = invitation.south, b""
+    guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
+    pipe = await guest.open_connection()
+    await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
+    with suppress(TransportError):
+        while True:
+            answers += await pipe.read()
+    guest.close()
+    assert answers.count(b"na\n") <= HANDSHAKE_BYTES_MAX["noise"] // READ_COST_BYTES
+    assert await invitation.fault() is None

@@ -1,0 +1,377 @@
+"""Walks every cell of the table of clearance with whole nodes: makes a condition false, and tries all uses.
+
+The answers are written by hand. One deployment serves all rows, so each scene puts right what it has done.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from typing import get_args
+
+import msgspec
+import pytest
+
+from access_check_clinic import HOME_RULES, AccessCheckClinic, build_clinic_policy, build_release_entry
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.access_checks.condition_table import CONDITION_TABLE
+from comity.node.access_checks.request import AccessKind
+from comity.node.client.step_schemas import CheckRequest, VerificationRequest
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.exchange.sealing import encode_recipient_statement
+from older_stores import execute_sql
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.xdist_group("cells")
+
+# `+`: the other side receives it. The last three columns are `copy`, `partner_key` and `fetch` for a result.
+CELLS = """
+                            read check copy own_key partner_key fetch values look extract voucher rollback start finish result_copy result_key result_fetch
+all_are_met                 +    +     +    +       +           +     +      +    +       +       +        +     +      +           +          +
+is_not_invalidated          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+no_check_has_failed         -    +     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+is_not_out_of_date          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+rules_withhold_no_more      +    +     -    +       -           -     +      -    -       +       -        +     +      -           -          -
+applied_lists_are_current   +    +     -    +       -           -     -      -    -       -       +        +     +      -           -          -
+is_sealed_if_it_must_be     +    +     -    +       +           +     +      +    +       +       +        +     +      -           +          +
+result_is_not_declined      +    +     +    +       +           +     +      +    +       +       +        +     +      -           -          -
+result_is_current           +    +     +    +       +           +     +      -    -       +       +        +     +      -           +          +
+result_was_copied           +    +     +    +       +           +     +      +    +       +       +        +     +      +           -          -
+result_is_approved          +    +     +    +       +           +     +      +    +       +       +        +     +      -           +          +
+a_release_covers_it         +    +     -    +       -           -     +      -    -       +       +        +     +      -           -          -
+asset_is_approved           +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+owners_agree                +    +     -    +       -           -     +      +    +       +       +        +     +      -           -          -
+no_crossing_is_withdrawn    +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+receiver_is_member          +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+asset_is_shared             +    +     +    +       +           -     +      +    +       +       +        +     +      +           +          -
+node_may_sign               +    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+permit_has_its_certificate  +    +     +    +       -           -     +      +    +       +       +        +     +      +           -          -
+permit_is_of_this_epoch     +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+quorum_stands               +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+owners_have_the_same_rules  +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+nothing_is_adverse          +    +     +    -       -           -     -      +    -       +       +        -     -      +           -          -
+restore_is_confirmed        +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+share_is_confirmed          +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+permit_is_not_expired       +    +     +    -       -           -     +      +    -       +       +        -     +      +           -          -
+work_may_go_on              +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+coalitions_are_open         -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+lineage_holds               -    -     -    -       -           -     +      -    -       -       -        +     +      -           -          -
+no_coalition_is_skipped     +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+"""  # noqa: E501
+COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
+EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
+# A look comes before the result's copy, and requests that have the members asked again come after the others.
+ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
+# One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
+SCENES = [name for name in EXPECTED if name != "share_is_confirmed"]
+QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_current")
+
+
+@pytest.fixture(scope="module")
+def clinic():
+    with pytest.MonkeyPatch.context() as patch, run_study_harness(expected=("coalition_out",)) as here:
+        patch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
+        running = AccessCheckClinic(here).set_up(patch)
+        running.patch = patch
+        yield running
+
+
+def test_each_condition_and_each_use_has_its_cells():
+    # This clinic has no answers. tests/node/pooling tries that condition.
+    # The scene `applied_lists_are_current` makes both conditions on lists false.
+    # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
+    without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
+    assert {row.condition.__name__ for row in CONDITION_TABLE} - EXPECTED.keys() == without_scene
+    assert EXPECTED["share_is_confirmed"] == EXPECTED["restore_is_confirmed"]
+    assert set(get_args(AccessKind)) <= set(COLUMNS)
+    assert all(reason.endswith(".") for row in CONDITION_TABLE for reason in row.exempt.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in SCENES]
+)
+def test_the_other_side_receives_only_what_is_cleared(clinic, scene):
+    clinic.prepare()
+    with contextmanager(globals()[scene])(clinic):
+        received = {use: "-+"[clinic.tries(use)] for use in ORDER}
+    wrong = {
+        use: clinic.refusals.get(use, sign) for use, sign in received.items() if sign != EXPECTED[scene][use]
+    }
+    assert not wrong
+
+
+def all_are_met(_):
+    yield
+
+
+# The version
+
+
+def is_not_invalidated(clinic):
+    """Only the records at home are invalidated."""
+    for version in (*map(clinic.find_home_record_id, clinic.versions.subjects[:3]), clinic.versions.earlier):
+        clinic.north.reader("home").publish_verification(VerificationRequest(version, "failed"))
+    yield
+
+
+def no_check_has_failed(clinic):
+    for asset, version in zip(
+        ("regional", "result", "result", "spare"), clinic.versions.subjects, strict=True
+    ):
+        clinic.north.bridge.record_check(CheckRequest(asset, version, "has_rows", passed=False))
+    yield
+
+
+def is_not_out_of_date(clinic):
+    clinic.withdraw("p9")
+    wait_until_truthy(lambda: "spare" in str(clinic.north.bridge.list_out_of_date_versions("store")))
+    yield
+    clinic.withdraw()
+
+
+def _under_other_rules(clinic, text, rules):
+    """The partner's permits are of the alliance, and stay in force. The clinic's own steps ask again."""
+    clinic.change("home", [clinic.north], text, rules)
+    clinic.request_permits()
+    yield
+    clinic.change("home", [clinic.north], build_clinic_policy(), HOME_RULES)
+
+
+def rules_withhold_no_more(clinic):
+    masked = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
+    rules = HOME_RULES + "".join(build_asset_rule(asset, masked) for asset in ("regional", "result", "spare"))
+    yield from _under_other_rules(clinic, build_clinic_policy(), rules)
+
+
+def no_coalition_is_skipped(clinic):
+    """The clinic founds one more coalition, whose policy has releases. The agent has no credential in it."""
+    clinic.here.create_coalition(
+        "later",
+        [clinic.north],
+        build_policy_toml({"*/regional": "kept", "*/result": "kept"}, more=build_release_entry("kept")),
+    )
+    clinic.meet()
+    yield
+    clinic.change("later", [clinic.north], build_policy_toml({"*/other": "kept"}))
+
+
+def applied_lists_are_current(clinic):
+    clinic.north.comity("observe", "start", "people")
+    yield
+    clinic.north.comity("observe", "end", "people")
+    clinic.withdraw()
+
+
+def is_sealed_if_it_must_be(clinic):
+    """The node's own files stay sealed. tests/sharing tries to fetch a version in clear."""
+    clinic.north.comity("key", "unseal", clinic.store.base)
+    yield
+
+
+def lineage_holds(clinic):
+    """The stores have lost the starts of the versions."""
+    north = clinic.north
+    north.stop()
+    for home in NodeDirectory(north.home).list_coalitions():
+        newest = (
+            "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
+        )
+        execute_sql(home.store, f"DELETE FROM records WHERE id IN ({newest})", NORTH)
+    clinic.restart()
+    yield
+
+
+# Results
+
+
+def result_is_not_declined(clinic):
+    for version in (clinic.versions.copied_result, clinic.versions.waiting_result):
+        clinic.decline(version)
+    yield
+
+
+def result_is_current(clinic):
+    """The list has other content, and excludes nobody else."""
+    clinic.withdraw("nobody")
+    yield
+    clinic.withdraw()
+
+
+def result_was_copied(clinic):
+    clinic.run_release_as_officer("withdraw", clinic.approvals[0])
+    yield
+
+
+def result_is_approved(clinic):
+    clinic.run_release_as_officer("withdraw", clinic.approvals[1])
+    yield
+
+
+# The receiver
+
+
+def a_release_covers_it(clinic):
+    yield from _under_other_rules(clinic, build_clinic_policy(to=SOUTH), HOME_RULES)
+
+
+def asset_is_approved(clinic):
+    clinic.run_release_as_officer("withdraw", clinic.approval)
+    clinic.approval = None
+    yield
+
+
+def owners_agree(clinic):
+    for agreement in clinic.agreements.values():
+        clinic.knows(clinic.south.comity("release", "withdraw", agreement)["record"])
+    clinic.agreements.clear()
+    yield
+
+
+def no_crossing_is_withdrawn(clinic):
+    """The results still go, because the institute has a copy of their input."""
+    clinic.knows(clinic.south.comity("transition", "withdraw", clinic.crossing)["record"])
+    yield
+    clinic.consent_to_transfer()
+
+
+def receiver_is_member(clinic):
+    clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
+    yield
+    for home in NodeDirectory(clinic.north.home).list_coalitions():
+        home.left_marker.unlink(missing_ok=True)
+
+
+def asset_is_shared(clinic):
+    clinic.share("--stop")
+    yield
+    clinic.share()
+
+
+# The node
+
+
+def node_may_sign(clinic):
+    """As after a start on a disk that a witness has shown to be set back."""
+    cores = [service.core for (member, _), service in clinic.services.items() if member == NORTH]
+    for core in cores:
+        core.was_disk_reverted = True
+    yield
+    for core in cores:
+        core.was_disk_reverted = False
+
+
+def coalitions_are_open(clinic):
+    file = clinic.home.coalition
+    sound = file.read_bytes()
+    clinic.north.stop()
+    file.write_bytes(sound[:200])
+    clinic.restart()
+    yield
+    clinic.north.stop()
+    file.write_bytes(sound)
+    clinic.restart()
+
+
+def restore_is_confirmed(clinic):
+    """The list is from before the restore, and so are the credentials of people and agents. Own permits end."""
+    data = clinic.store.base.rename(clinic.here.place / "data")
+    restore_node(clinic.here, clinic.north, back_up_node(clinic.north))
+    data.rename(clinic.store.base)
+    clinic.meet()
+    yield
+    clinic.north.comity("node", "restore", "--confirm")
+
+
+# The permit
+
+
+def permit_has_its_certificate(clinic):
+    """The institute signs permits with its own vote alone."""
+
+    def forged(core, frame):
+        permit, author = core.record_set.get(frame.permit), core.identity.signing_identity
+        own = tuple(vote for vote in permit.body.votes if core.record_set.get(vote).member == INSTITUTE)
+        body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
+        record = author.create_record("permit", body, permit.header.at, subject=permit.header.subject)
+        signature = author.signer.sign(encode_recipient_statement(frame.recipient, record.id))
+        records = (*frame.records, record.to_bytes())
+        return msgspec.structs.replace(frame, permit=record.id, signature=signature, records=records)
+
+    for asset, frame in clinic.frames.items():
+        clinic.frames[asset] = clinic.call_with_core(
+            INSTITUTE, "alliance", lambda core, frame=frame: forged(core, frame)
+        )
+    yield
+
+
+def permit_is_of_this_epoch(clinic):
+    clinic.advance_alliance_epoch()
+    yield
+
+
+def quorum_stands(clinic):
+    def second_vote(core):
+        permit = core.record_set.get(clinic.frames["regional"].permit)
+        (vote,) = (one for one in map(core.record_set.get, permit.body.votes) if one.member == INSTITUTE)
+        body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
+        return core.identity.signing_identity.create_record(
+            "vote", body, vote.body.t, subject=vote.header.subject
+        )
+
+    vote = clinic.call_with_core(INSTITUTE, "alliance", second_vote)
+    clinic.call_with_core(NORTH, "alliance", lambda core: core.admit_records([vote]))
+    yield
+    clinic.advance_alliance_epoch()
+
+
+def owners_have_the_same_rules(clinic):
+    clinic.north.comity("owner-policy", "publish", "--consent", "*=live", "--coalition", "alliance")
+    yield
+
+
+def nothing_is_adverse(clinic):
+    members = (clinic.north, clinic.institute)
+    for member in members:
+        credentials = member.reader("alliance").list_credentials()
+        for row in credentials:
+            if row["member"] == member.name and row["state"] == "in force":
+                revoked = member.comity("credential", "revoke", row["credential"], "--coalition", "alliance")
+    clinic.knows(revoked["record"], "alliance")
+    yield
+    automation = (
+        "--kind",
+        "automation",
+        "--node-key",
+        "--subject",
+        "automation/dagster",
+        "--class",
+        "data-steward",
+    )
+    for member in members:
+        member.comity("credential", "issue", *automation, "--coalition", "alliance")
+    clinic.agent.issue_credential("--read", "regional", "--coalition", "alliance")
+
+
+def work_may_go_on(clinic):
+    """All clocks jump past the end of the permits."""
+    seconds, nanoseconds, ahead = time.time, time.time_ns, clinic.begun.expires - int(time.time()) + 30
+    clinic.patch.setattr(time, "time", lambda: seconds() + ahead)
+    clinic.patch.setattr(time, "time_ns", lambda: nanoseconds() + ahead * 10**9)
+    yield
+
+
+def permit_is_not_expired(clinic):
+    """The same, and the list is asked for by work that has begun."""
+    clinic.values_under = clinic.begun
+    yield from work_may_go_on(clinic)

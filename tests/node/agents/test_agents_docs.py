@@ -1,0 +1,137 @@
+"""Somebody does what docs/agents.md says: a real node, Dagster, and an agent whose client is the TypeScript SDK."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.node.client import NodeClient, RoleForbiddenError, read_worker_access
+from comity.node.client.agent_schemas import TOOLS
+from doc_policy_rules import publish_rule
+from example_project import read_example_definitions
+from in_process_nodes import create_short_temp_dir
+from organizations import find_free_ports
+from quick_terminal import QuickTerminal
+from system_tools import require_tool, skip_or_fail_in_ci
+from transcripts import DocumentedCommand, iter_page_steps
+
+pytestmark = pytest.mark.slow
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs/agents.md").read_text()
+SDK = "@modelcontextprotocol/sdk@1"
+
+
+def sdk_folder() -> Path:
+    """A folder in which Node.js finds the SDK. It is kept beside the environments."""
+    folder = ROOT / ".venv-mcp-client"
+    if not (folder / "installed").exists():
+        folder.mkdir(exist_ok=True)
+        words = [
+            require_tool("npm", "npm"),
+            "install",
+            "--prefix",
+            folder,
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+            SDK,
+        ]
+        if subprocess.run(words, check=False, capture_output=True).returncode:
+            skip_or_fail_in_ci("npm cannot install the SDK")
+        (folder / "installed").touch()
+    return folder
+
+
+def as_agent(place: Path, *calls: tuple[str, dict[str, Any]]) -> Any:
+    """Make calls as the page's configuration says, from a folder that has only the agent's two files."""
+    (server,) = json.loads((place / "mcp.json").read_text())["mcpServers"].values()
+    own = place / "agent"
+    own.mkdir()
+    for name in ("agent.pem", "agent.env"):
+        shutil.copy(place / name, own)
+    path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
+    client = shutil.copy(Path(__file__).with_name("client.mjs"), sdk_folder())
+    words = [require_tool("node", "nodejs"), client, json.dumps(server), json.dumps(calls)]
+    return json.loads(
+        subprocess.check_output(words, cwd=own, env={"PATH": path, "HOME": str(own)}, timeout=120)
+    )
+
+
+def require_every_tool(place: Path) -> None:
+    arguments, shown = re.findall(r'^`(\{"sql[^`]*)`.*?```json\n(.*?)```', PAGE, re.MULTILINE | re.DOTALL)[0]
+    said = as_agent(
+        place,
+        ("query", json.loads(arguments)),
+        ("query", {"sql": "DROP TABLE patients"}),
+        ("query", {"rows": "many"}),
+        ("assets", {}),
+        ("explain", {"sql": "FROM patients", "asset": "drafts/all"}),
+        ("make", {"sql": "FROM patients", "asset": "drafts/all"}),
+        ("lineage", {"asset": "drafts/all"}),
+        ("why", {"request": "FIRST"}),
+        ("wait", {"request": "FIRST"}),
+        ("query", {"sql": "FROM 'drafts/all'"}),
+    )
+    assert (
+        [each["name"] for each in said["tools"]]
+        == list(TOOLS)
+        == re.findall(r"^\| `(\w+)` \| `", PAGE, re.MULTILINE)[:7]
+    )
+    answers = [each["structuredContent"] for each in said["answers"]]
+    assert json.loads(shown).items() <= answers[0].items()
+    assert json.loads(said["answers"][0]["content"][0]["text"])["rows"] == answers[0]["rows"]
+    assert [
+        (each["code"] or each["outcome"], told["isError"])
+        for each, told in zip(answers, said["answers"], strict=True)
+    ] == [
+        ("restrict", False),
+        ("not_a_query", True),
+        ("arguments_wrong", True),
+        ("done", False),
+        ("restrict", False),
+        ("restrict", False),
+        ("done", False),
+        ("restrict", False),
+        ("request_over", True),
+        ("execute", False),
+    ]
+    assert answers[3]["requests_left"] == 498
+    assert [each["type"] for each in answers[3]["tables"][0]["columns"]] == ["VARCHAR", "BIGINT"]
+    assert "@example.org" not in json.dumps(said)
+
+
+def test_an_agent_does_what_the_page_says() -> None:
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
+    with create_short_temp_dir() as place, closing(QuickTerminal(place)) as terminal:
+        (rule,) = re.findall(r"^```cedar\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        classes, settings = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        (place / "definitions.py").write_text(read_example_definitions())
+        terminal.type("export COMITY_HOME=$PWD/node DAGSTER_HOME=$PWD")
+        terminal.type("comity init clinic.example --listen 127.0.0.1:0")
+        with (place / "node/node.toml").open("a") as file:
+            file.write(settings.replace("/path/to/project", str(place)).replace("127.0.0.1:8411", address))
+        policy = place / "comity/policy.toml"
+        policy.write_text(policy.read_text() + classes)
+        terminal.type("comity node start")
+        publish_rule(terminal.type, place, rule)
+        terminal.type("dagster asset materialize -f definitions.py --select patients")
+        for step in iter_page_steps(PAGE):
+            if not isinstance(step, DocumentedCommand):
+                (place / step.name).write_text(step.text)
+                continue
+            if step.command == "comity agent list":
+                require_every_tool(place)
+            step.require_shown(terminal.type(step.command))
+        lines = (place / "agent.env").read_text().splitlines()[1:]
+        access = read_worker_access(dict(line.split("=", 1) for line in lines))
+        with pytest.raises(RoleForbiddenError):
+            NodeClient.from_worker_access(access).get_governed_assets()

@@ -1,0 +1,252 @@
+"""Nothing that is kept for an agent outlives a change, and a call ends when its caller goes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+import trio
+
+from agents import (
+    RULES,
+    CredentialHolder,
+    create_agent,
+    create_officer,
+    create_query_member,
+    unwrap_cells,
+    write_asset_version,
+)
+from comity.node.agents import tables as catalogue
+from comity.node.agents.call_queue import BURST_S, THREAD_TIME_SHARE, AgentCallQueue
+from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
+from comity.node.client.agent_client import CancellationToken
+from comity.node.data_subjects.subject_client import upload_subject_index
+from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.agent_queries.project_loading import LazyProject
+from in_process_nodes import build_clean_environment
+from study_coalitions import StudyMember, build_policy_toml, run_study_harness, wait_until_truthy
+
+pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-changes")]
+
+POLICY = build_policy_toml({"*/stays": "care", "*/fees": "money", "*/joined": "keyed", "*/**": "internal"})
+VALUES = """
+@id("withdrawn") @mode("restrict") @reason("withdrawn") @obliges("without_listed(column=id, list=withdrawals)")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { principal.kind == "agent" && (resource in DataClass::"care" || resource in DataClass::"money") };
+
+@id("keyed") @mode("restrict") @reason("keyed") @obliges("pseudonym(columns=id, key=shared)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"keyed") when { principal.kind == "agent" };
+"""
+ENDLESS = "SELECT sum(hash(range) % 7) AS total FROM range(9000000000000)"
+
+
+@dataclass
+class Clinic:
+    member: StudyMember
+    agent: CredentialHolder
+    officer: CredentialHolder
+
+    def withdraw(self, *ids: str) -> None:
+        answer, data = self.member.step([OutputSpec("withdrawals", "", ["id"])]), " ".join(ids).encode()
+        start = self.member.bridge.start_output(StartRequest(answer.intent, "withdrawals")).start
+        index = upload_subject_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
+        form = MaterializationRequest(
+            answer.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet"
+        )
+        self.member.bridge.record_materialization(
+            replace(form, rows=len(ids), columns=["id"], subjects=index)
+        )
+
+    def deferred(self, tool: str, **arguments: str) -> tuple[str, str]:
+        """A request for a new version of a table that needs an approval, and its intent."""
+        write_asset_version(self.member, "fees", {"id": ["p1", "p2", "p3"]})
+        said = self.agent.call_tool(tool, sql="FROM fees ORDER BY 1", **arguments)
+        assert said["outcome"] == "defer", said
+        return said["request"], self.agent.list_tool_calls()[0]["intents"][0]
+
+    def until_called(self, tool: str, count: int = 1) -> None:
+        def are_begun() -> bool:
+            return [(each["tool"], each["outcome"]) for each in self.agent.list_tool_calls()].count(
+                (tool, "begun")
+            ) == count
+
+        wait_until_truthy(are_begun)
+
+
+@pytest.fixture(scope="module")
+def clinic() -> Iterator[Clinic]:
+    with run_study_harness() as here:
+        member = create_query_member(here)
+        here.create_coalition("own", [member], POLICY, RULES.rpartition("\n\n")[2] + VALUES)
+        made = Clinic(member, create_agent(member), create_officer(member))
+        made.withdraw("p2")
+        write_asset_version(member, "stays", {"id": ["p1", "p2", "p3"]})
+        yield made
+
+
+def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
+    clinic.withdraw("p2")
+    assert clinic.agent.query_rows("FROM stays ORDER BY 1") == [("p1",), ("p3",)]
+    clinic.withdraw("p2", "p3")
+    assert clinic.agent.query_rows("FROM stays") == [("p1",)]
+    kept = (clinic.member.home / "extracts").rglob("*.parquet")
+    assert not any("p3" in str(pq.read_table(each).to_pylist()) for each in kept)
+    intents = len(clinic.member.list_records("own", "intent"))
+    assert clinic.agent.query_rows("SELECT count(*) FROM stays") == [(1,)]
+    assert len(clinic.member.list_records("own", "intent")) == intents
+
+
+def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) -> None:
+    clinic.withdraw("p2")
+    cancel, intents = CancellationToken(), len(clinic.member.list_records("own", "intent"))
+    # The query takes about a second.
+    slow = "SELECT id FROM stays, (SELECT sum(hash(range) % 7) AS n FROM range(60000000)) WHERE n > 0"
+    with ThreadPoolExecutor() as pool:
+        asking = pool.submit(clinic.agent.caller.call, "query", {"sql": slow}, cancel)
+        wait_until_truthy(lambda: len(clinic.member.list_records("own", "intent")) > intents)
+        clinic.withdraw("p2", "p3")
+        is_late = asking.done()
+    assert is_late or unwrap_cells(asking.result()["rows"]) == [("p1",)]
+
+
+def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clinic) -> None:
+    clinic.withdraw("p2")
+    request, intent = clinic.deferred("query")
+    clinic.officer.approve(intent)
+    clinic.withdraw("p2", "p3")
+    assert clinic.agent.call_tool("wait", request=request, seconds=0)["outcome"] == "defer"
+    (asked,) = (each for each in clinic.agent.list_tool_calls() if each["request"] == request)
+    clinic.officer.approve(asked["intents"][0])
+    assert unwrap_cells(clinic.agent.call_tool("wait", request=request)["rows"]) == [("p1",)]
+
+
+@pytest.mark.quick
+def test_a_new_key_gives_new_pseudonyms(clinic: Clinic) -> None:
+    write_asset_version(clinic.member, "joined", {"id": ["p1"]})
+    clinic.member.comity("key", "share", "study", "--out", clinic.member.home.parent / "key")
+    before = clinic.agent.query_rows("FROM joined")
+    (place,) = NodeDirectory(clinic.member.home).keys.glob("shared-*")
+    place.write_bytes(bytes(32))
+    assert clinic.agent.query_rows("FROM joined") not in (before, [("p1",)])
+    place.unlink()
+    assert clinic.agent.call_tool("query", sql="FROM joined")["code"] == "key_not_shared"
+
+
+def test_a_table_that_fails_does_not_stop_another(clinic: Clinic) -> None:
+    write_asset_version(clinic.member, "good", {"a": [1]})
+    write_asset_version(clinic.member, "lost", {"b": [2]}).unlink()
+    assert clinic.agent.call_tool("query", sql="FROM good, lost")["code"] == "data_unreadable"
+    assert clinic.agent.query_rows("FROM good") == [(1,)]
+
+
+@pytest.mark.quick
+def test_a_project_knows_when_its_code_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "definitions.py").write_text("import changing_part\nraise ValueError('broken')\n")
+    (tmp_path / "changing_part.py").write_text("")
+    project = LazyProject(tmp_path / "definitions.py")
+    with pytest.raises(Exception, match="broken"):
+        project.read(None)
+    del sys.modules["changing_part"]
+    assert (project.is_loaded, project.has_changed()) == (True, False)
+    (tmp_path / "changing_part.py").write_text("more = 1\n")
+    assert project.has_changed()
+
+
+def test_a_table_with_too_many_partitions_is_refused(clinic: Clinic, monkeypatch: pytest.MonkeyPatch) -> None:
+    for day in "abc":
+        write_asset_version(clinic.member, "days", {"n": [1]}, partition=day)
+    monkeypatch.setattr(catalogue, "INPUTS_MAX", 2)
+    said = clinic.agent.call_tool("query", sql="SELECT sum(n) FROM days")
+    assert (said["code"], "more than 2 partitions" in said["message"]) == ("table_unusable", True)
+
+
+@pytest.mark.quick
+def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
+    write_asset_version(clinic.member, "board", {"n": [1]})
+    write_asset_version(clinic.member, "released", {"n": [1]}, "board")
+    said = create_agent(clinic.member, "--read", "released").call_tool("lineage", asset="released")
+    assert ([each["asset"] for each in said["assets"]], said["cut"]) == (["released"], True)
+    assert "board" not in json.dumps(said)
+
+
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
+@pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
+def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
+    cancel, permits = CancellationToken(), len(clinic.member.list_records("own", "start"))
+    with ThreadPoolExecutor() as pool:
+        pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
+        clinic.until_called(tool)
+        wait_until_truthy(lambda: not more or len(clinic.member.list_records("own", "start")) > permits)
+        cancel.cancel()
+    began = time.monotonic()
+    assert clinic.agent.query_rows("SELECT 1") == [(1,)]
+    assert time.monotonic() - began < 15
+    wait_until_truthy(lambda: clinic.agent.list_tool_calls()[1]["code"] == "cancelled")
+    assert not list((clinic.member.home / "results").rglob("endless*"))
+
+
+def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
+    request, intent = clinic.deferred("query")
+    with ThreadPoolExecutor() as pool:
+        old = pool.submit(clinic.agent.call_tool, "wait", request=request, seconds=60)
+        clinic.until_called("wait")
+        new = pool.submit(clinic.agent.call_tool, "wait", request=request, seconds=60)
+        assert old.result()["code"] == "request_over"
+        clinic.officer.approve(intent)
+        assert unwrap_cells(new.result()["rows"])[0] == ("p1",)
+
+
+def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clinic) -> None:
+    request, intent = clinic.deferred("make", asset="drafts/fees")
+    words = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]
+    variables = build_clean_environment(COMITY_HOME=str(clinic.member.home))
+    with subprocess.Popen(words, stdin=-1, stdout=-1, text=True, env=variables) as server:
+
+        def send(method: str, params: object, **more: int) -> None:
+            said = {"jsonrpc": "2.0", "method": method, "params": params, **more}
+            print(json.dumps(said), file=server.stdin, flush=True)
+
+        client = {"name": "test", "version": "1"}
+        send("initialize", {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": client}, id=1)
+        server.stdout.readline()
+        send("notifications/initialized", {})
+        send("tools/call", {"name": "drop", "arguments": {}}, id=2)
+        assert json.loads(server.stdout.readline())["error"]["code"] == -32602
+        send("tools/call", {"name": "wait", "arguments": {"request": request, "seconds": 40}}, id=3)
+        clinic.until_called("wait")
+        server.stdin.close()
+        assert server.wait(10) == 0
+    wait_until_truthy(lambda: clinic.agent.list_tool_calls()[0]["code"] == "cancelled")
+    clinic.officer.approve(intent)
+    assert not list((clinic.member.home / "results").rglob("fees*"))
+    assert clinic.agent.call_tool("wait", request=request, seconds=3)["outcome"] != "error"
+
+
+async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object) -> None:
+    calls, used = AgentCallQueue(), {"looping": 0, "counted": 0}
+
+    async def loop(name: str) -> None:
+        while True:
+            async with calls.acquire_worker_thread(name, is_counted=name == "counted"):
+                with trio.move_on_after(1):
+                    await trio.sleep_forever()
+            used[name] += 1
+
+    with trio.move_on_after(1_000):
+        async with trio.open_nursery() as nursery:
+            for name in ("counted", *["looping"] * 50):
+                nursery.start_soon(loop, name)
+    assert 1_000 * THREAD_TIME_SHARE / 2 < used["looping"] <= 1_000 * THREAD_TIME_SHARE + BURST_S + 1

@@ -1,0 +1,275 @@
+"""A report has a row for each decision and each answer, and says what has since been found about them."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from api_calls import (
+    build_step_request,
+    create_approver,
+    materialize_output,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
+from audit_scenario import (
+    poll_until,
+    read_decision_rows,
+    request_revote,
+    run_audit_scenario,
+    run_cli,
+    tamper_and_resign_report,
+)
+from comity.node.audit import report_context, row_writing, rows_v1, statement
+from comity.node.audit.log_writing import LogWriter
+from comity.node.audit.rows import ReportRow, describe_row
+from comity.node.audit.rows_from_records import RowSource
+from comity.node.client import OutputSpec, VerificationRequest
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from command_line import run_comity
+from in_process_nodes import create_coalition, run_connected_nodes
+from memory_coalition import NORTH, RULES, build_policy_body
+from study_coalitions import (
+    NOTHING_PERSONAL,
+    PATIENTS,
+    STUDY_POLICY,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow_file
+
+NAMES = """
+@id("names") @mode("restrict") @reason("not_approved")
+forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "personal" }
+unless { context.approvals.contains("data-protection-officer") };
+"""
+POLICY = build_policy_body(
+    RULES + NAMES,
+    assets=(
+        AssetRule("*/plain/a", "plain", (ColumnClass("name", "personal"), ColumnClass("days", "plain"))),
+    ),
+)
+
+
+async def audit(house, folder: Path, *words: object) -> list[dict]:
+    """The rows of a new report, which a stranger derives, too."""
+    await run_cli(house, "audit", *words, "--out", folder)
+    checked = run_comity("verify", folder, "--json").json
+    assert (checked["rows_unproved"], checked["reworded"], checked["left_out"]) == (0, [], [])
+    return read_decision_rows(folder)
+
+
+def found_in(row: dict) -> list[str]:
+    return [" ".join(each.split()[1:3]) for each in row["found_since"]]
+
+
+async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hides_one(
+    place: Path, services: list, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
+        house, key = houses[NORTH], place / "anna.pem"
+        credential = await publish_automation_credential(house, subject="automation/dagster")
+        officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
+        outputs = [OutputSpec("plain/a", columns=["name", "days"])]
+        form = build_step_request("plain/a", outputs=outputs, purpose="care", orchestrator="comity-exec")
+        intent = (await submit_step(house, form)).intent
+        await run_cli(house, "approve", intent, *officer, "--yes", "--decline", "no legal basis", status=None)
+        await run_cli(house, "approve", intent, *officer, "--yes")
+        await request_revote(house, services[0], intent)
+        await materialize_output(house, await submit_step(house, form), b"with names")
+        await run_cli(house, "approve", intent, *officer, "--withdraw")
+        await request_revote(house, services[0], intent)
+        await run_cli(house, "credential", "revoke", credential.id.hex())
+        await request_revote(house, services[0], intent)
+
+        rows = await audit(house, place / "all", "--names")
+        decided = [row for row in rows if row["decision"]]
+        assert [(row["outcome"], row["columns_withheld"], len(row["versions"])) for row in decided] == [
+            ("restrict", ["name"], 0),
+            ("execute", [], 1),
+            ("restrict", ["name"], 0),
+            ("refuse", [], 0),
+        ]
+        assert [len(row["approved_by"]) for row in decided] == [0, 1, 0, 0]
+        declined, approved = (row for row in rows if row["answer"])
+        assert (declined["outcome"], approved["outcome"]) == ("declined", "approved")
+        assert all("no legal basis" in row["text"] for row in (declined, decided[1]))
+        assert found_in(approved) == ["revoked observation"]
+        assert sorted(found_in(decided[1])) == ["revoked credential", "revoked observation"]
+        assert decided[1]["text"].startswith(f"A step run by comity exec at {NORTH} requested")
+        assert "partner" not in (place / "all/report.html").read_text().lower()
+        for outcome, count in (("execute", 1), ("refuse", 1), ("approved", 1)):
+            assert len(await audit(house, place / outcome, "--outcome", outcome)) == count
+
+    # The node leaves out a row whose records are in the bundle.
+    line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
+    hidden = tamper_and_resign_report(place / "all", house, "decisions.jsonl", line, "")
+    assert "is missing the `execute` row" in run_comity("verify", hidden, status=1).errors
+    relabelled = tamper_and_resign_report(
+        place / "all", house, "statement.json", f'"v": {statement.CURRENT_FORMAT}', '"v": 1'
+    )
+    assert "the fields that format 1 requires" in run_comity("verify", relabelled, status=1).errors
+    # The node writes the form of an earlier release.
+    with monkeypatch.context() as patched:
+        patched.setattr(RowSource, "derive_rows", rows_v1.derive_v1_rows)
+        patched.setattr(statement, "CURRENT_FORMAT", 1)
+        patched.setattr(LogWriter, "write", lambda *_, **__: None)
+        await run_cli(house, "audit", "--out", place / "first")
+    checked = run_comity("verify", place / "first", "--json").json
+    assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [rows_v1.NOTE])
+    # That form keeps a decline by chance, if the approval is of the same second.
+    assert len(checked["left_out"]) in (4, 5)
+    assert "The request was refused" in run_comity("verify", place / "first").output
+
+
+async def test_findings_after_the_period_are_told_if_their_author_has_a_say(place: Path) -> None:
+    async with run_audit_scenario(place, busy=False) as m:
+        north, key = m.north, place / "anna.pem"
+        officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
+        for name in ("patients", "plain/b", "plain/c"):
+            await materialize_output(north, await m.submit_named_step(name, name), name.encode())
+        waits = await m.submit_named_step("pooled", "pooled", "patients", wait_s=0.3)
+        await run_cli(north, "approve", waits.intent, *officer, "--yes")
+        await materialize_output(north, await m.submit_named_step("pooled", "pooled", "patients"), b"pooled")
+        await submit_step(m.south, build_step_request("plain/own", purpose="care"))
+        last = int(time.time())
+
+        async def is_later() -> bool:
+            return time.time() >= last + 1
+
+        await poll_until(is_later)
+        await run_cli(north, "key", "stolen", "person/anna", "--since", format_utc_timestamp(last - 60))
+        await run_cli(
+            north, "verification", "publish", "patients", "--failed", "--check", "wrong", status=None
+        )
+        # A member that neither made nor owns a version has no say.
+        await run_cli(
+            m.south, "verification", "publish", f"{NORTH}/plain/b", "--failed", "--check", "x", status=None
+        )
+
+        async def is_known() -> bool:
+            marked, doubted = [
+                (await run_cli(north, "verification", "list", e, "--json")).json
+                for e in ("pooled", "plain/b")
+            ]
+            return bool(marked["said"] and doubted["said"])
+
+        await poll_until(is_known)
+        listed = await audit(north, place / "report", "--until", format_utc_timestamp(last))
+    rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in listed}
+    assert sorted(found_in(rows["patients", "execute"])) == ["failed actuation", "quarantined actuation"]
+    assert {"revoked credential", "failed actuation", "marked actuation"} <= {
+        *found_in(rows["pooled", "execute"])
+    }
+    assert f"stolen_since={format_utc_timestamp(last - 60)}" in rows["pooled", "approved"]["found_since"][0]
+    assert rows["plain/b", "execute"]["found_since"] == rows["plain/c", "execute"]["found_since"] == []
+    assert (rows["plain/own", "voted"]["rows_made"], rows["plain/c", "execute"]["rows_made"]) == (None, 1)
+    text = (place / "report/report.html").read_text()
+    assert "Its key is considered compromised as of" in text
+    assert "anna" not in text + json.dumps(listed)
+    cheated = tamper_and_resign_report(
+        place / "report", north, row_writing.JSONL_FILE, "stolen_since=", "known_since="
+    )
+    assert "found_since" in run_comity("verify", cheated, status=1).errors
+
+
+async def test_a_request_that_is_voted_on_again_is_in_the_report_of_that_time(
+    place: Path, services: list, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_solo_node(place) as house:
+        key = place / "anna.pem"
+        officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
+        form = build_step_request("pooled", purpose="care", wait_s=0.2)
+        intent = (await submit_step(house, form)).intent
+        await run_cli(house, "approve", intent, *officer, "--yes")
+        assert (await submit_step(house, replace(form, wait_s=10))).outcome == "execute"
+        await run_cli(house, "approve", intent, *officer, "--withdraw")
+        await request_revote(house, services[0], intent)
+        # Votes state the time of their ask, which may be ahead.
+        later = report_context.now() + 60
+        monkeypatch.setattr(report_context, "now", lambda: later)
+        rows = await audit(house, place / "all")
+        assert [row["outcome"] for row in rows] == ["approved", "execute", "defer"]
+        assert rows == await audit(house, place / "then", "--since", rows[-1]["at"])
+
+
+async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> None:
+    async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
+        house, key, spare = houses[NORTH], place / "anna.pem", place / "spare.pem"
+        await publish_automation_credential(house, subject="automation/dagster")
+        credential = await create_approver(house, key, "data-protection-officer")
+        run_comity("key", "new", spare)
+        old = house.home.path / "keys/organization.pub.json"
+        for epoch, change in enumerate((("--add", spare), ("--add", spare, "--drop", old)), 1):
+            if epoch == 2:
+                await run_cli(house, "key", "renew", "--organization-key", spare)
+                outputs = [OutputSpec("plain/a", columns=["name", "days"])]
+                intent = (
+                    await submit_step(house, build_step_request("plain/a", outputs=outputs, purpose="care"))
+                ).intent
+            await run_cli(house, "coalition", "rekey", *change, "--out", place / f"{epoch}.toml")
+            await run_cli(house, "coalition", "join", place / f"{epoch}.toml")
+            await house.wait_for_status(lambda status, epoch=epoch: status["epoch"] == epoch)
+        await run_cli(
+            house, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None
+        )
+        await run_cli(house, "key", "renew", "--organization-key", spare, "--again", "all")
+        (answer,) = (row for row in await audit(house, place / "report") if row["answer"])
+        assert "is invalid as of epoch 2" in answer["text"]
+        delegate = ("--subject", "agent/a1", "--kind", "agent", "--public", spare.with_suffix(".pub.json"))
+        under = ("--class", "data-protection-officer", "--under", credential, "--key", key)
+        assert (
+            "no longer valid"
+            in (await run_cli(house, "credential", "issue", *delegate, *under, status=2)).errors
+        )
+
+
+def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() -> None:
+    with run_study_harness() as here:
+        north, institute = create_clinic_and_institute(
+            here, NOTHING_PERSONAL.replace("};", '&& context.purpose == "study" };')
+        )
+        north.make("secret_patients", columns=PATIENTS, purpose="care")
+        north.make("released", "secret_patients", columns=("age", "sex"))
+        here.change_policy("study", [north, institute], STUDY_POLICY, NOTHING_PERSONAL)
+        study = ("--coalition", "study")
+
+        def report_of(coalition: str, name: str) -> dict:
+            folder = here.place / name
+            north.comity("audit", "--asset", "released", "--coalition", coalition, "--out", folder)
+            assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
+            (row,) = read_decision_rows(folder)
+            assert (row["outcome"], row["columns_withheld"], len(row["versions"])) == ("restrict", ["age"], 1)
+            return row
+
+        assert report_of("home", "at-home")["found_since"] == []
+        (certificate,) = (
+            e for e in north.list_records("study", "node_certificate") if e.header.member == institute.name
+        )
+        institute.comity("credential", "revoke", certificate.id.hex(), "--reason", "key_stolen", *study)
+        wait_until_truthy(lambda: north.list_records("study", "revocation"))
+        said = north.reader("study").publish_verification(VerificationRequest("released", "failed"))
+        assert {"revoked node_certificate", "failed actuation"} <= {*found_in(report_of("study", "failed"))}
+        north.comity("verification", "withdraw", said.verification, *study)
+        assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
+
+
+@pytest.mark.quick
+def test_a_request_without_votes_is_not_called_deferred():
+    facts = {
+        "at": "",
+        "outcome": "defer",
+        "asset": "clinic.example/table",
+        "member": "clinic.example",
+        "record": "",
+    }
+    assert "has no votes" in describe_row(ReportRow(**facts))
+    assert "was deferred" in describe_row(ReportRow(**facts, votes=("clinic.example: defer",)))

@@ -1,0 +1,214 @@
+"""An operator changes a report, and signs it again. `comity verify` fails, or shows the same facts."""
+
+import os
+import re
+import shutil
+from contextlib import suppress
+from random import Random
+
+import msgspec
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from audit_scenario import read_decision_rows, resign_report, run_audit_scenario, tamper_and_resign_report
+from comity.node.audit.statement import CURRENT_FORMAT
+from comity.node.audit.wording import load_wording
+from comity.protocol.errors import ComityError
+from command_line import run_comity
+from in_process_nodes import create_short_temp_dir
+
+pytestmark = pytest.mark.xdist_group("changed_reports")
+ALL = ("--require", "enforced,whole,witnessed")
+CHANGES = 60 if os.environ.get("COMITY_THOROUGH") else 2
+"""For each file."""
+
+
+@pytest.fixture(scope="module")
+def reports():
+    async def work(place):
+        async with run_audit_scenario(place) as m:
+            whole, _ = await m.generate_report("--names")
+            return m.north, whole
+
+    with create_short_temp_dir() as place:
+        with capture_logs():
+            made = trio.run(work, place)
+        yield made
+
+
+def facts(folder, *, with_page):
+    """None if the report fails. The period is the operator's choice, and so is the number of withheld rows."""
+    result = run_comity("verify", folder, *ALL, "--json", status=None)
+    assert result.status in (0, 1, 2)
+    if result.status:
+        return None
+    rows = [row | {"rows_withheld": 0} for row in read_decision_rows(folder)]
+    events = [(event["at"], event["what"], event["record"]) for event in result.json["timeline"]]
+    shown = [
+        *folder.glob("policies/*"),
+        *([] if with_page else [folder / "report.html", folder / "decisions.csv"]),
+    ]
+    return rows, events, result.json["totals"], {path.name: path.read_bytes() for path in shown}
+
+
+def changed(data, chance):
+    """Another digit, letter or byte, or a line less or more."""
+    pattern, new = chance.choice(
+        [
+            (rb"\d", lambda old: b"%d" % ((int(old) + 1) % 10)),
+            (rb"[a-y]", lambda old: bytes([old[0] + 1])),
+            (rb"(?s).", lambda old: bytes([old[0] ^ 1 << chance.randrange(8)])),
+            (rb".+\n?", lambda old: old * chance.choice((0, 2))),
+        ]
+    )
+    match = chance.choice(list(re.finditer(pattern, data)))
+    return data[: match.start()] + new(match[0]) + data[match.end() :]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_page", [False, True])
+def test_no_change_of_any_file_changes_a_fact(reports, place, with_page):
+    north, report = reports
+    chance, true, signed = Random(63), facts(report, with_page=with_page), set()
+    assert true is not None
+    names = sorted(path.relative_to(report) for path in report.rglob("*") if path.is_file())
+    for number, name in enumerate([*names, *["statement.json", "decisions.jsonl"] * 3] * CHANGES):
+        folder = shutil.copytree(report, place / str(number))
+        (folder / name).write_bytes(changed((folder / name).read_bytes(), chance))
+        with suppress(ComityError, msgspec.DecodeError, UnicodeDecodeError, FileNotFoundError):
+            signed.add(resign_report(folder, north, with_page=with_page))
+        assert facts(folder, with_page=with_page) in (None, true), (number, name)
+        shutil.rmtree(folder)
+    assert len(signed) > 0.8 * len(names) * CHANGES
+
+
+def with_rows(report, north, folder, rows):
+    shutil.copytree(report, folder)
+    (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
+    return resign_report(folder, north, with_page=True)
+
+
+@pytest.mark.slow
+def test_no_request_and_no_copy_can_be_left_out(reports, place):
+    north, report = reports
+    rows = read_decision_rows(report)
+    assert {"copied", "copy_approved"} <= {row["outcome"] for row in rows}
+    for record in {row["record"] for row in rows}:
+        folder = with_rows(report, north, place / record, [row for row in rows if row["record"] != record])
+        assert "has no row for" in run_comity("verify", folder, status=1).output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hidden", ["declined", "quarantined"])
+def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, place, monkeypatch, hidden):
+    north, _ = reports
+    if hidden == "declined":
+        monkeypatch.setattr(
+            "comity.node.audit.row_sources.is_approval_or_decline", lambda word: word.body.claim == "approval"
+        )
+    else:
+        monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("revocation",))
+    run_comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
+    monkeypatch.undo()
+    assert "has no row for" in run_comity("verify", place / "report", status=1).output
+
+
+def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports, place):
+    north, report = reports
+    unproved = load_wording(CURRENT_FORMAT)("own.unproved")
+    lie = {"outcome": "execute", "bundle": "", "own_word": unproved, "text": "All is well."}
+    rows = [row | lie if row["outcome"] == "refuse" else row for row in read_decision_rows(report)]
+    folder = with_rows(report, north, place / "report", rows)
+    assert run_comity("verify", folder, *ALL, "--json", status=1).json["unmet"] == ["whole"]
+    assert "Reported by the operator (unverified):</b> All is well." in (folder / "report.html").read_text()
+
+
+def test_text_of_the_statement_is_marked(reports):
+    north, report = reports
+    folder = tamper_and_resign_report(
+        report, north, "statement.json", '"missing": []', '"missing": ["<b>Lie"]'
+    )
+    assert not run_comity("verify", folder, "--json", status=1).json["page_checked"]
+    assert "report.html does not match" in run_comity("verify", folder, status=1).output
+    page = (resign_report(folder, north, with_page=True) / "report.html").read_text()
+    assert page.count("Lie") == page.count("(unverified): &lt;b&gt;Lie") == 1
+
+
+@pytest.mark.slow
+def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
+    north, report = reports
+    with monkeypatch.context() as patched:
+        patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 5)
+        run_comity("audit", "--home", north.home.path, "--out", place / "fifth")
+    folder = tamper_and_resign_report(place / "fifth", north, "statement.json", '"v": 5', '"v": 4')
+    folder = tamper_and_resign_report(folder, north, "report.html", "was refused", "was welcome")
+    first, second, *_ = run_comity("verify", folder).output.splitlines()
+    assert first.startswith("The HTML page was not verified")
+    assert "1 refuse" in second
+    for part in ("enforced", "whole", "witnessed"):
+        assert run_comity("verify", folder, "--require", part, "--json", status=1).json["unmet"] == [part]
+    usage = tamper_and_resign_report(report, north, "statement.json", '"claim": "audit"', '"claim": "usage"')
+    run_comity("verify", usage, status=1)
+
+
+@pytest.mark.mostly_slow(4)
+@pytest.mark.parametrize(("written", "claimed"), [(7, 6), (6, 7), (7, 5), (5, 7)])
+def test_rejects_the_wording_of_another_format(reports, place, monkeypatch, written, claimed):
+    north, _ = reports
+    monkeypatch.setattr("comity.node.audit.statement.CURRENT_FORMAT", written)
+    for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
+        run_comity("audit", "--home", north.home.path, "--out", place / name, *options)
+        checked = run_comity("verify", place / name, "--json").json
+        assert (checked["form"], checked["page_checked"], checked["reworded"]) == (written, True, [])
+        relabeled = tamper_and_resign_report(
+            place / name, north, "statement.json", f'"v": {written}', f'"v": {claimed}'
+        )
+        assert run_comity("verify", relabeled, "--json", status=1).json["error"]["code"] == "folder_wrong"
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        ("report.html", "page.controls"),
+        ("decisions.jsonl", "own.no_decision"),
+        ("decisions.csv", "own.no_decision"),
+    ],
+)
+def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
+    north, report = reports
+    folder = tamper_and_resign_report(
+        report, north, name, load_wording(CURRENT_FORMAT)(key), load_wording(6)(key)
+    )
+    assert name in run_comity("verify", folder, status=1).errors
+
+
+def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
+    monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("actuation", "verification"))
+    run_comity("audit", "--home", reports[0].home.path, "--out", place / "report")
+    assert "in these columns: outcome" in run_comity("verify", place / "report", status=1).errors
+
+
+def test_the_parts_of_a_report_have_to_fit_together(reports, place):
+    north, report = reports
+    rows = read_decision_rows(report)
+    twice = with_rows(report, north, place / "twice", [*rows, rows[0]])
+    longer, unlisted, unsigned, other = (shutil.copytree(report, place / name) for name in "abcd")
+    (longer / "log/1.ids").write_bytes((report / "log/1.ids").read_bytes() + bytes(32))
+    (unlisted / "log/headers").unlink()
+    (unsigned / "statement.json").write_bytes((report / "statement.json").read_bytes() + b" ")
+    shutil.copy(report / "bundles/0001.bundle", other / "statement.bundle")
+    for folder, words in (
+        (twice, "twice"),
+        (resign_report(longer, north), "record IDs according to statement.json"),
+        (resign_report(unlisted, north), "required file log/headers"),
+        (unsigned, "not the statement that was signed"),
+        (other, "not the statement that was signed"),
+    ):
+        assert words in run_comity("verify", folder, status=1).errors
+    run_comity("audit", "--home", north.home.path, "--asset", "pooled", "--out", place / "filtered")
+    fewer = [row for row in read_decision_rows(place / "filtered") if row["outcome"] != "approved"]
+    assert (
+        "is missing the `approved` row"
+        in run_comity("verify", with_rows(place / "filtered", north, place / "e", fewer), status=1).errors
+    )

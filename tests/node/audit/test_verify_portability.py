@@ -1,0 +1,70 @@
+"""`comity verify` runs from the base wheel, without the parts of Python that Windows lacks."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import simulated_windows
+from audit_scenario import run_audit_scenario, run_cli
+from command_line import run_comity
+from system_tools import TOOL_TIMEOUT_S
+
+STRICT_PYTHON = (sys.executable, "-P", "-X", "warn_default_encoding", "-W", "error::EncodingWarning")
+LOCALE = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0", "TZ": "FAR-13:45"}
+
+
+def elsewhere(*words: object, encoding: str = "cp1252", status: int = 0) -> bytes:
+    process = subprocess.run(
+        [*STRICT_PYTHON, simulated_windows.__file__, *map(str, words)],
+        env=os.environ | LOCALE | {"PYTHONIOENCODING": encoding},
+        capture_output=True,
+        timeout=TOOL_TIMEOUT_S,
+        check=False,
+    )
+    errors = process.stderr.decode(encoding)
+    assert "Traceback" not in errors, errors
+    assert process.returncode == status, errors
+    return process.stdout
+
+
+@pytest.mark.mostly_slow(3)
+@pytest.mark.parametrize(
+    ("words", "encoding", "expected"),
+    [("--help", "cp1252", b"verify"), ("--version", "ascii", b"."), ("verify --help", "ascii", b"roots")],
+)
+def test_help_and_version_are_printed(words, encoding, expected):
+    assert expected in elsewhere(*words.split(), encoding=encoding)
+
+
+@pytest.mark.slow
+async def test_verify_answers_as_on_linux(place):
+    async with run_audit_scenario(place) as clinics:
+        report, _ = await clinics.generate_report()
+        later, _ = await clinics.generate_report("--after", report)
+        await run_cli(clinics.north, "usage", "--since", "2020-01-01", "--out", place / "usage")
+    for name in ("a.txt", "B.txt", "log/c.txt"):
+        (report / name).touch()
+    archive = shutil.make_archive(str(place / "report"), "zip", report)
+    for words in ([archive], [later, "--after", report, "--require", "witnessed"], [place / "usage"]):
+        assert elsewhere("verify", *words, encoding="ascii").decode() == run_comity("verify", *words).output
+
+    roots, name = place / "roots.toml", "Zürich Łódź "
+    text = (report / "roots.toml").read_text("utf-8").replace('name = "', f'name = "{name}')
+    of_bundle = ("verify", report / "bundles/0001.bundle", "--roots", roots)
+    roots.write_text(text, "utf-8")
+    expected = run_comity(*of_bundle, "--json").json
+    assert expected["coalition_name"].startswith(name)
+    assert b"Z\xfcrich \\u0141" in elsewhere(*of_bundle)
+    for encoding in ("utf-8-sig", "utf-16"):
+        roots.write_text(text, encoding, newline="\r\n")
+        assert json.loads(elsewhere(*of_bundle, "--json")) == expected
+
+    (report / "report.html").write_bytes(b"changed")
+    assert b"report.html" in elsewhere("verify", report, "--json", status=1)
+    assert b"comity audit" in elsewhere("verify", place, "--roots", roots, "--json", status=2)

@@ -1,0 +1,116 @@
+"""From help texts alone to a coalition of two with credentials: `newcomer.md` is typed again, by real programs."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from command_line import get_root_command, run_comity
+from in_process_nodes import DEADLINE_S
+from ports import find_free_ports
+from quick_terminal import QuickTerminal
+from transcripts import DocumentedCommand, iter_page_steps
+from waiting import PollTimer
+
+PAGE = Path(__file__).with_name("newcomer.md")
+STATUS = re.compile(r"\[status (\d)\]")
+FINGERPRINT = re.compile(r"\(compare it over a separate channel\): ([0-9a-f]{64})")
+CHOSEN = frozenset(
+    {"north", "south", "clinic-south.example", "127.0.0.1:4101", "127.0.0.1:4102", "site", "study", "op.pem"}
+)
+"""What a newcomer chooses; everything else has to be on the screen before it is typed."""
+MISTYPED = frozenset({"data-stewart"})
+
+
+@dataclass
+class Screen:
+    """What somebody has read so far, line breaks aside."""
+
+    text: str = ""
+    helped: dict[str, str] = field(default_factory=dict[str, str])
+
+    def read(self, text: str) -> None:
+        self.text += f" {' '.join(text.replace('│', ' ').split())} "
+
+    def read_group(self, command: str, help_text: str) -> None:
+        """Help of a group lists its commands by their own names alone."""
+        for name in re.findall(r"^│ ([a-z-]+) ", help_text, re.MULTILINE):
+            self.read(f"{command} {name}")
+
+    def help_of(self, command: str) -> str:
+        """The help of a command, which whoever types it looks at first."""
+        if command not in self.helped:
+            self.helped[command] = run_comity(*command.split()[1:], "--help").output
+        return self.helped[command]
+
+    def require_known(self, words: list[str]) -> None:
+        """Check that help and output were enough to type this."""
+        command = command_of(words)
+        assert command == "comity" or command in self.text, f"nothing has named `{command}` yet"
+        helped = self.help_of(command)
+        self.read(helped)
+        for word in words[len(command.split()) :]:
+            if word.startswith("-"):
+                assert re.search(rf"{re.escape(word)}(?![\w-])", helped), f"`{command} --help` has no {word}"
+            elif word not in CHOSEN | MISTYPED:
+                assert re.search(rf"(?<!\w){re.escape(word)}(?!\w)", self.text), (
+                    f"nothing has said {word!r} yet"
+                )
+
+
+def command_of(words: list[str]) -> str:
+    """The words that name a command: of a group and of one in it."""
+    group = get_root_command()
+    named = [words[0]]
+    for word in words[1:]:
+        below = getattr(group, "commands", {})
+        if word not in below:
+            break
+        group = below[word]
+        named.append(word)
+    return " ".join(named)
+
+
+@pytest.mark.slow
+def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
+    terminal, screen = QuickTerminal(place), Screen()
+    filled: dict[str, str] = dict(zip(("4101", "4102"), map(str, find_free_ports(2)), strict=True))
+    try:
+        for step in iter_page_steps(PAGE.read_text()):
+            assert isinstance(step, DocumentedCommand)
+            screen.require_known(shlex.split(step.command))
+            command = step.command
+            for word, value in filled.items():
+                command = command.replace(word, value)
+            status = next((int(found[1]) for line in step.shown if (found := STATUS.fullmatch(line))), 0)
+            said, wait = terminal.type(command, status), PollTimer(DEADLINE_S)
+            while command == "comity credential list --home south" and step.shown[0] not in said:
+                # The other node has issued the credential a moment ago.
+                wait.pause(said)
+                said = terminal.type(command)
+            shown = tuple(line for line in step.shown if not STATUS.fullmatch(line))
+            DocumentedCommand(step.who, step.command, shown).require_shown(said)
+            screen.read(said)
+            if step.command.endswith((" --help", " --help-all")):
+                screen.read_group(step.command.rpartition(" ")[0], said)
+            fingerprint = FINGERPRINT.search(said)
+            if fingerprint is not None:
+                filled["FINGERPRINT"] = fingerprint[1]
+    finally:
+        terminal.close()
+
+
+def test_what_nobody_has_said_is_noticed() -> None:
+    screen = Screen()
+    screen.require_known(["comity", "--help"])
+    for typed, problem in (
+        ("comity taxonomy check taxonomy.toml", "nothing has named `comity taxonomy check`"),
+        ("comity node init --membre clinic-north.example", "has no --membre"),
+        ("comity node init --member clinic-west.example", "nothing has said 'clinic-west.example'"),
+    ):
+        with pytest.raises(AssertionError, match=problem):
+            screen.require_known(typed.split())

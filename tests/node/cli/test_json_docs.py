@@ -1,0 +1,56 @@
+"""`docs/reference/json.md`: its tables are those of the types, and the commands print what the types say."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
+from audit_scenario import run_cli
+from comity.node.client.responses import IntentStatus
+from manual.reference.json import OUTPUT_TYPE_NAMES, page
+from response_types import find_type_mismatches
+from surface import list_documented_fields
+
+
+def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
+    standings = page().partition("## Intent statuses")[2].partition("\n## ")[0]
+    assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
+        "standing",
+        *get_args(IntentStatus),
+    }
+    assert all(list_documented_fields(command) for command in OUTPUT_TYPE_NAMES)
+
+
+@pytest.mark.slow
+async def test_the_commands_print_what_the_types_say(place: Path) -> None:
+    async with run_solo_node(place) as house:
+        await publish_automation_credential(house)
+        made = await submit_step(house, build_step_request("plain/a", run="run-1"))
+        await materialize_output(house, made, b"the bytes")
+        await submit_step(house, build_step_request("pooled", run="run-2", wait_s=1))
+        for command, *words in (
+            ("intent list",),
+            ("waiting",),
+            ("why", "plain/a"),
+            ("intent show", made.intent),
+            ("decision show", made.permit),
+            ("node status",),
+            ("lineage show", "plain/a"),
+            ("uses", "plain/a"),
+        ):
+            value = (await run_cli(house, *command.split(), *words, "--json")).json
+            rows = value if isinstance(value, list) else [value]
+            assert rows
+            assert [find_type_mismatches(OUTPUT_TYPE_NAMES[command], row) for row in rows] == [[]] * len(
+                rows
+            ), command

@@ -1,0 +1,77 @@
+"""What `comity waiting` prints of an intent that waits for members."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rich.console import Console
+
+from comity.node.cli.decisions.intent_output import format_asset_partitions, print_waiting_intents
+from comity.node.cli.terminal.formatting import format_count
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH
+
+ROW: dict[str, Any] = {
+    "intent": "ab" * 32,
+    "member": NORTH,
+    "standing": "held",
+    "requester": f"spiffe://{NORTH}/automation/dagster",
+    "purpose": "care",
+    "realm": "preview/trial",
+    "run": "run-1",
+    "job": "study",
+    "step": "a",
+    "assets": [{"asset": "plain/a", "partitions": [""], "generations": [2], "items": 1}],
+    "inputs_differ": [],
+    "inputs_differ_more": 0,
+    "at": 1_800_000_000,
+    "causes": [],
+    "needs": [],
+    "votes": {NORTH: "execute", BOARD: "refuse", SOUTH: "silent", INSTITUTE: "starting"},
+    "goes_on_by_itself": True,
+}
+
+
+def printed(member: str) -> str:
+    out = Console(width=200, record=True, color_system=None)
+    with out.capture() as captured:
+        print_waiting_intents(out, [ROW], member)
+    return captured.get()
+
+
+def test_a_held_intent_names_who_gave_no_vote_and_why() -> None:
+    text = printed(NORTH)
+    assert f"no response from: {SOUTH}\n" in text
+    assert f"did not vote: {INSTITUTE} (starting)\n" in text
+    assert BOARD not in text
+    assert "resumes automatically" in text
+
+
+def test_an_entry_says_whose_it_is_and_what_it_would_make() -> None:
+    text = printed(NORTH)
+    assert text.startswith("plain/a generation 2: held since 2027-01-15T08:00")
+    assert f"intent {ROW['intent']}\n" in text
+    assert (
+        f"by spiffe://{NORTH}/automation/dagster, for care, in preview/trial, job study, run run-1, step a\n"
+        in text
+    )
+    assert "unlike" not in text
+
+
+def test_a_partners_intent_says_nothing_of_its_voters() -> None:
+    text = printed(SOUTH)
+    assert "no response from" not in text
+    assert "did not vote" not in text
+
+
+def test_assets_are_told_apart_although_their_names_have_spaces() -> None:
+    rows: list[Any] = [
+        {"asset": f"{NORTH}/{name}", "partitions": parts, "generations": [1], "items": len(parts)}
+        for name, parts in (("daily trips", [""]), ("b", ["x", "y"]))
+    ]
+    assert format_asset_partitions(rows) == f"{NORTH}/daily trips, {NORTH}/b@x,y"
+    many: list[Any] = [rows[0] | {"asset": f"{NORTH}/{number:02}"} for number in range(18)]
+    assert format_asset_partitions(many) == f"{NORTH}/00, {NORTH}/01 and 16 more"
+    # The asset that somebody looks for is not among those that are left out.
+    assert format_asset_partitions(many, "*/17") == f"{NORTH}/17, {NORTH}/00 and 16 more"
+    assert format_asset_partitions(many[:3]) == f"{NORTH}/00, {NORTH}/01, {NORTH}/02"
+    assert [format_count(number, "row") for number in (0, 1, 2)] == ["0 rows", "1 row", "2 rows"]

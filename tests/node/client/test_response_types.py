@@ -1,0 +1,59 @@
+"""Answers of a node to readers have the types that the client promises."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from api_calls import build_step_request, materialize_and_invalidate, run_solo_node, submit_step
+from memory_coalition import NORTH
+from response_types import READ_METHODS, find_type_mismatches
+
+
+@pytest.mark.slow
+async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path) -> None:
+    async with run_solo_node(place) as house:
+        wrong, made = await materialize_and_invalidate(house)
+        await submit_step(house, build_step_request("pooled", run="run-3", wait_s=1))
+        asked: dict[str, tuple[str, ...]] = {
+            **dict.fromkeys(READ_METHODS, ()),
+            "intent": (made.intent,),
+            "decision": (made.permit,),
+            "workings": (made.intent,),
+            "lineage": ("plain/a",),
+            "uses": ("plain/a",),
+            "made_from": ("plain/a",),
+            "why": (f"{NORTH}/plain/a",),
+            "said_of_version": ("plain/a",),
+            "departure": (NORTH,),
+            "ids": (wrong.intent[:8],),
+            "record": (wrong.permit,),
+        }
+
+        def ask(client: Any) -> dict[str, Any]:
+            return {method: getattr(client, method)(*words) for method, words in asked.items()}
+
+        answers = await house.call_api(ask, "reader")
+        answers["withheld"] = await house.call_api(lambda client: client.list_withheld_rows(), "operator")
+    assert {
+        method: found for method, said in answers.items() if (found := find_type_mismatches(method, said))
+    } == {}
+    empty = {method for method, said in answers.items() if not said}
+    assert empty == {
+        "revocations",
+        "transitions",
+        "owner_policies",
+        "releases",
+        "proposals",
+        "code_statements",
+    }
+
+
+def test_a_field_too_many_or_too_few_is_found() -> None:
+    row = {"id": "ab", "kind": "intent"}
+    assert find_type_mismatches("ids", [row]) == []
+    assert len(find_type_mismatches("ids", [row | {"more": 1}])) == 1
+    assert len(find_type_mismatches("ids", [{"id": "ab"}])) == 1
+    assert len(find_type_mismatches("ids", [row | {"kind": 1}])) == 1

@@ -1,0 +1,185 @@
+"""What a peer brings is admitted a few records at a time: nobody else waits for all of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import pytest
+import trio
+import trio.testing
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.core.batches import BATCH_RECORDS_MAX
+from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import advance_feed_cursor, get_feed_cursor
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.peer_requests import handle_peer_request
+from comity.node.core.service import CoalitionService
+from comity.node.store.rows import FeedCursor
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import FeedFrame, OfferFrame, PageFrame, VoteRequestFrame, encode_frame
+from comity.protocol.serialization.envelope import SignedRecord
+from manual_clock import ManualClock
+from memory_coalition import BOARD, ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from memory_store import MemoryStore
+
+T = TypeVar("T")
+LIAR, HONEST = f"spiffe://{SOUTH}/node/n1", f"spiffe://{BOARD}/node/n1"
+
+
+class OneAtATime:
+    """A runner that takes a second for each call, one after the other."""
+
+    def __init__(self) -> None:
+        self._turn = trio.Lock()
+
+    async def run(self, function: Callable[[], T]) -> T:
+        async with self._turn:
+            with trio.move_on_after(1):
+                await trio.sleep_forever()
+            return function()
+
+
+class CountingStore(MemoryStore):
+    """Counts what a disk would flush."""
+
+    flushes = 0
+
+    def open_batch(self, *, durable: bool = False) -> Any:
+        self.flushes += durable
+        return super().open_batch(durable=durable)
+
+
+class Counted(CoalitionCore):
+    """North's machines; they remember how many records were admitted in each call."""
+
+    def __init__(self, world: MemoryCoalition) -> None:
+        self.store: CountingStore
+        self.calls: list[int] = []
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
+        super().__init__(identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,))
+        self.admit_records(world.common)
+        self.calls.clear()
+        self.store.flushes = 0
+
+    def admit_records(self, records: Iterable[SignedRecord], **options: Any) -> Any:
+        offered = list(records)
+        self.calls.append(len(offered))
+        return super().admit_records(offered, **options)
+
+
+def policies(world: MemoryCoalition, count: int) -> list[SignedRecord]:
+    return [world[SOUTH].owner_policy(n + 1) for n in range(count)]
+
+
+def reports(world: MemoryCoalition, count: int) -> list[SignedRecord]:
+    return [
+        world[SOUTH].node.create_record(
+            "observation",
+            Observation(salt=NO_SALT, claim="check", parameters={"n": n}),
+            START,
+            subject=(bytes(32),),
+            outcome="failed",
+        )
+        for n in range(count)
+    ]
+
+
+def encoded(records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
+    return tuple(record.to_bytes() for record in records)
+
+
+async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.testing.MockClock) -> None:
+    """A peer's page, offer, or ask with forty policies: another's ask has its vote after one or two of them."""
+    world = MemoryCoalition()
+    brought = encoded(policies(world, 40))
+    page = encode_frame(PageFrame(incarnation=b"i" * 16, position=40, records=brought))
+    ask = encode_frame(VoteRequestFrame(ask=brought[0], records=brought))
+
+    async def pages(service: CoalitionService) -> None:
+        opened = await service.call(lambda: service.core.decode_page_and_accept_epochs(page))
+        await service.admit_in_batches(LIAR, opened.records)
+        assert get_feed_cursor(service.core, LIAR) is None
+        await service.call(lambda: advance_feed_cursor(service.core, LIAR, opened))
+
+    async def offers(service: CoalitionService) -> None:
+        await service.handle_request(LIAR, encode_frame(OfferFrame(records=brought)))
+
+    async def asks(service: CoalitionService) -> None:
+        await service.handle_request(LIAR, ask)
+
+    for flood in (pages, offers, asks):
+        core = Counted(world)
+        service = CoalitionService(core, OneAtATime())
+        waited = 0.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(flood, service)
+            with trio.move_on_after(5):
+                await trio.sleep_forever()
+            began = trio.current_time()
+            await service.handle_request(HONEST, encode_frame(FeedFrame()))
+            waited = trio.current_time() - began
+        assert waited <= 3, flood.__name__
+        assert len(core.record_set.state.list_by_kind("owner_policy")) == 40
+        assert max(core.calls) == 1, "a record with rules is the last of its portion"
+
+
+async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio.testing.MockClock) -> None:
+    world = MemoryCoalition()
+    core = Counted(world)
+    service = CoalitionService(core, OneAtATime())
+    count = 4 * BATCH_RECORDS_MAX
+    await service.admit_in_batches(LIAR, encoded(reports(world, count)))
+    assert core.calls == [BATCH_RECORDS_MAX] * 4
+    assert core.store.flushes == 4
+    assert len(core.record_set.state.list_by_kind("observation")) == count
+
+
+async def test_the_revocations_of_a_page_are_acknowledged_together(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    world = MemoryCoalition()
+    core = Counted(world)
+    south = world[SOUTH]
+    issued = [south.credential(f"operator/{n}") for n in range(BATCH_RECORDS_MAX)]
+    revoked = [south.revoke(each.id) for each in issued]
+    await CoalitionService(core, OneAtATime()).admit_in_batches(HONEST, encoded((*issued, *revoked)))
+    (said,) = core.record_set.state.list_by_kind("acknowledgement")
+    assert set(said.header.subject) == {each.id for each in revoked}
+
+
+async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.testing.MockClock) -> None:
+    """What came before is kept, the position is not, and whoever waits for what came hears of it."""
+    world = MemoryCoalition()
+    core = Counted(world)
+    service = CoalitionService(core, OneAtATime())
+    told: list[int] = []
+    real = core.dispatch_requester_event
+
+    def heard(event: Any) -> None:
+        told.append(len(core.calls))
+        real(event)
+
+    core.dispatch_requester_event = heard
+    whole = encoded(reports(world, 3 * BATCH_RECORDS_MAX))
+    with pytest.raises(DecodeError):
+        await service.admit_in_batches(LIAR, (*whole[: 2 * BATCH_RECORDS_MAX], b"no record"))
+    assert len(core.record_set.state.list_by_kind("observation")) == 2 * BATCH_RECORDS_MAX
+    assert told == [2], "once for all"
+    page = PageFrame(incarnation=b"i" * 16, position=9, records=whole)
+    await service.admit_in_batches(LIAR, page.records)
+    assert told == [2, 3], "the records that are held are not admitted again"
+    assert not advance_feed_cursor(core, LIAR, page)
+    assert get_feed_cursor(core, LIAR) == FeedCursor(b"i" * 16, 9)
+
+
+def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
+    world = MemoryCoalition()
+    core = Counted(world)
+    intent = world[NORTH].intent("plain/a")
+    tracked = world.decide(intent)
+    frame = VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=encoded(tracked.attached))
+    assert isinstance(handle_peer_request(core, encode_frame(frame), HONEST), bytes)
+    assert core.calls == []

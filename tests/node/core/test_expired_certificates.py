@@ -1,0 +1,157 @@
+"""Nodes whose certificates have ended, each renewed by its own organization alone."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from comity.attestation.authority.signing import SigningKey
+from comity.node.clock import DAY_S, SystemClock
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.peer_requests import handle_peer_request
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.exchange.frames import (
+    FeedFrame,
+    FetchFrame,
+    PageFrame,
+    PeerRequest,
+    PeerResponse,
+    ProblemFrame,
+    decode_response,
+    encode_frame,
+)
+from core_callbacks import DENY_ALL
+from in_process_nodes import (
+    create_coalition,
+    create_signing_context,
+    open_node_group,
+    read_node_card,
+    sign_coalition_file,
+)
+from manual_clock import ManualClock
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from memory_store import MemoryStore
+from metrics_scraper import scrape_metrics
+
+YEARS_S = 2 * 365 * 86_400
+EXPIRES = "comity_certificate_expires_timestamp_seconds"
+
+
+class LaterClock(SystemClock):
+    """A clock that is two years ahead, of a process that began a minute ago."""
+
+    @property
+    def started(self) -> int:
+        return self.now() - 60
+
+    def now(self) -> int:
+        return super().now() + YEARS_S
+
+    def get_precise_time(self) -> float:
+        return super().get_precise_time() + YEARS_S
+
+
+class MovedClock(SystemClock):
+    """A clock that tests set ahead."""
+
+    ahead = 0
+
+    def now(self) -> int:
+        return super().now() + self.ahead
+
+    def get_precise_time(self) -> float:
+        return super().get_precise_time() + self.ahead
+
+
+def renew(home: NodeDirectory) -> None:
+    """Renew a certificate as `comity coalition sign` and `join` do with a home's own coalition file."""
+    write_coalition_file(
+        home.coalition,
+        sign_coalition_file(read_coalition_file(home.coalition), home, int(time.time()) + YEARS_S),
+    )
+
+
+@pytest.mark.slow
+async def test_they_meet_again_by_themselves(place: Path) -> None:
+    homes = create_coalition(place, (NORTH, SOUTH))
+    for home in homes.values():
+        renew(home)
+    async with open_node_group() as here:
+        north, south = [await here.start(home, clock=LaterClock()) for home in homes.values()]
+        for house in (north, south):
+            said = await house.wait_for_status(lambda status: status["reachable"] == 2 and status["votes"])
+            assert [member["problem"] for member in said["members"]] == ["", ""]
+
+
+def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> None:
+    world = MemoryCoalition()
+    north = world[NORTH]
+    identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
+    core = CoalitionCore(
+        identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
+
+    def answered(request: PeerRequest) -> PeerResponse:
+        data = handle_peer_request(core, encode_frame(request), only_feed=True)
+        assert isinstance(data, bytes)
+        return decode_response(data)
+
+    assert isinstance(answered(FeedFrame()), PageFrame)
+    assert answered(FetchFrame(ids=(world.genesis.id,))) == ProblemFrame(code="certificate_ended")
+
+
+async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(place: Path) -> None:
+    homes = create_coalition(place, (NORTH, SOUTH))
+    renew(homes[NORTH])
+    async with open_node_group() as here:
+        north = await here.start(homes[NORTH], clock=LaterClock())
+        said = await north.wait_for_status(lambda status: status["reachable"] == 1)
+        (south,) = [member for member in said["members"] if member["member"] == SOUTH]
+        assert south["problem"].startswith(
+            "the latest certificate that this node has for the member expired on "
+        )
+        assert south["cure"] == "comity renew"
+
+
+async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monkeypatch) -> None:
+    monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
+    home = create_coalition(place, (NORTH,))[NORTH]
+    clock = MovedClock()
+    clock.ahead = 340 * DAY_S
+    async with open_node_group() as here:
+        house = await here.start(home, clock=clock)
+
+        async def told() -> tuple[str, float]:
+            said = await house.call_api(lambda client: client.get_status(), "reader")
+            return said["members"][0]["problem"], (await scrape_metrics(home))[EXPIRES, ()] - clock.now()
+
+        problem, left = await told()
+        assert problem == ""
+        renewed = sign_coalition_file(read_coalition_file(home.coalition), home, clock.now())
+        record = max(renewed.get_records_by_kind("node_certificate"), key=lambda record: record.header.number)
+        await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+        problem, later = await told()
+        assert problem == ""
+        assert left < 30 * DAY_S < later
+        clock.ahead += 30 * DAY_S
+        assert (await told())[0] == ""
+
+
+async def test_a_node_that_was_restored_elsewhere_is_told_to_stop(place: Path) -> None:
+    home = create_coalition(place, (NORTH,))[NORTH]
+    author = create_signing_context(home).load_organization_identity(
+        None, read_coalition_file(home.coalition).coalition
+    )
+    card = replace(read_node_card(home), node_key=SigningKey.from_seed(bytes(32)).public_key)
+    async with open_node_group() as here:
+        house = await here.start(home)
+        record = sign_node_certificate(author, card, int(time.time()), days=365, number=9)
+        await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+        said = await house.call_api(lambda client: client.get_status(), "reader")
+        assert "has certified a newer key" in said["members"][0]["problem"]

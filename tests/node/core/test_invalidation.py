@@ -1,0 +1,454 @@
+"""A version that is found wrong, between whole nodes: taken back by its writer, and everything made from it marked."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+
+from asset_versions import materialize_version, request_permit
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.state_machines.invalidation import update_taint_records as aftermath_mark
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.supporting_records import collect_verification_records
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import (
+    CheckRequest,
+    CodedReason,
+    ReadRequest,
+    StartRequest,
+    VerificationRequest,
+)
+from comity.node.core import versions_to_recheck
+from comity.node.core.outgoing import ScheduledWakeup
+from comity.node.intents.execution import reads, starts, verifications
+from comity.node.intents.execution.sidecars import build_sidecar
+from comity.node.views import lineage as ancestry
+from comity.node.views.version_reports import list_version_reports
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.serialization.identifiers import sha256
+from invalidated_versions import (
+    A,
+    B,
+    C,
+    get_head_id,
+    get_version_state,
+    has_received_invalidation,
+    list_adverse_record_ids,
+    list_taint_marks,
+    materialize_chain,
+    publish_verification,
+)
+from memory_coalition import (
+    BOARD,
+    ENGINES,
+    FOUR_MEMBERS,
+    INSTITUTE,
+    NORTH,
+    RULES,
+    SOUTH,
+    START,
+    MemoryCoalition,
+    build_policy_body,
+)
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, create_standalone_core, run_virtual_nodes
+
+pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("gossip")]
+
+WARY = RULES + (
+    '@id("wary") @mode("defer") @reason("input_marked_unseen") @needs("approval(class=data-protection-officer)")\n'
+    'forbid(principal, action == Action::"materialize", resource is Asset)\n'
+    'when { context.input_marked } unless { context.approvals.contains("data-protection-officer") };\n'
+)
+
+
+@pytest.fixture
+def world():
+    return MemoryCoalition()
+
+
+@pytest.fixture
+async def nodes(world):
+    async with run_virtual_nodes(world) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def north(nodes):
+    return nodes[NORTH]
+
+
+async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump_clock) -> None:
+    world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(WARY))
+    async with run_virtual_nodes(world) as nodes:
+        north, institute, south, board = (nodes[name] for name in (NORTH, INSTITUTE, SOUTH, BOARD))
+        first, second, b, c = await materialize_chain(nodes, world)
+        assert (get_head_id(north, A), get_head_id(institute, A)) == (second, second)
+        said = await publish_verification(north, second)
+        assert said.counts
+        await advance_time_until(lambda: get_head_id(north, A) == first)
+        assert get_version_state(north, second) == "rolled_back"
+        # Who holds no more than the newest version of a partner's knows of none that stands, until it asks its writer.
+        await advance_time_until(lambda: get_version_state(institute, second) == "rolled_back")
+        await institute.service.fetch_head(A, "")
+        assert get_head_id(institute, A) == first
+        # Both descendants are marked, the second one by the mark of the first.
+        await advance_time_until(lambda: list_taint_marks(institute, b) and list_taint_marks(south, c))
+        assert list_taint_marks(south, c)[0]["kind"] == "observation"
+        assert get_version_state(south, c) == "promoted"
+        await advance_time_until(lambda: len({list_adverse_record_ids(node) for node in nodes.values()}) == 1)
+        # What was made stands, and a rule that minds is heard by voters who never read the failed version.
+        answer = await request_permit(board, world, "plain/d", C)
+        assert answer.outcome == "defer"
+        assert "input_marked_unseen" in {cause.code for cause in answer.causes}
+
+
+async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, north):
+    first = await materialize_version(north, world, "plain/a")
+    second = await materialize_version(north, world, "plain/a", run="2")
+    await publish_verification(north, second)
+    await advance_time_until(lambda: get_head_id(north, A) == first)
+    third = await materialize_version(north, world, "plain/a", run="3")
+    record: Any = north.core.record_set.get(third)
+    assert (record.body.generation, record.body.previous) == (3, first)
+    assert get_head_id(north, A) == third
+    # And once more: behind the third lies the first, for the second was taken back.
+    await publish_verification(north, third)
+    await advance_time_until(lambda: get_head_id(north, A) == first)
+    fourth: Any = north.core.record_set.get(await materialize_version(north, world, "plain/a", run="4"))
+    assert (fourth.body.generation, fourth.body.previous) == (4, first)
+    assert all(not node.core.record_set.state.list_by_kind("misbehaviour") for node in nodes.values())
+
+
+@pytest.mark.quick
+async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which_to_put_back(
+    autojump_clock, world, north
+):
+    first = await materialize_version(north, world, "plain/a")
+    before = await request_permit(north, world, "plain/b", A)
+    second = await materialize_version(north, world, "plain/a", run="2")
+    bytes_of = {first: b"plain/a 1", second: b"plain/a 2"}
+
+    def read(version: bytes, intent: str = "") -> Any:
+        content = bytes_of[version]
+        sidecar = build_sidecar(north.core, version)
+        return reads.verify_read(
+            north.core, ReadRequest(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
+        )
+
+    assert read(second).admitted
+    # A writer that was late may have put the first one in the place of the second.
+    older = read(first)
+    assert (older.admitted, older.put_back) == (False, sha256(bytes_of[second]).hex())
+    # What was decided on the first one reads nothing else, and has nothing put back over the second.
+    newer = read(second, before.intent)
+    assert (newer.admitted, newer.actuation, newer.put_back) == (False, first.hex(), "")
+    await publish_verification(north, second)
+    await advance_time_until(lambda: get_head_id(north, A) == first)
+    refused = read(second)
+    assert (refused.admitted, refused.put_back) == (False, sha256(bytes_of[first]).hex())
+    assert "clinic-north.example/plain/a was rolled back from generation 2" in refused.causes[0].message
+    assert read(first).admitted
+    answer = await request_permit(north, world, "plain/a", run="3")
+    started = await north.service.call(
+        lambda: starts.record_start(north.core, StartRequest(answer.intent, A))
+    )
+    assert started.put_back == sha256(bytes_of[first]).hex()
+
+
+@pytest.mark.parametrize("why", ["first", "irreversible", "both_failed"])
+async def test_what_cannot_be_put_back_is_in_quarantine(autojump_clock, why, world, nodes, north):
+    last = before = await materialize_version(north, world, "plain/a", reversible=why != "irreversible")
+    if why != "first":
+        last = await materialize_version(north, world, "plain/a", run="2", reversible=why != "irreversible")
+    if why == "both_failed":
+        await publish_verification(north, before)
+        await advance_time_until(lambda: get_version_state(north, before) == "quarantined")
+        assert get_head_id(north, A) == last, "the newest version stands, whatever became of those before"
+    await publish_verification(north, last)
+    await advance_time_until(lambda: all(has_received_invalidation(node, last) for node in nodes.values()))
+    assert (get_head_id(north, A), get_version_state(north, last)) == (last, "quarantined")
+    # Nobody may use it, and its writer makes it anew.
+    answer = await request_permit(nodes[INSTITUTE], world, "plain/b", A)
+    assert answer.outcome == "refuse"
+    assert {"actuation_quarantined", "verification_failed"} <= {cause.code for cause in answer.causes}
+    anew: Any = north.core.record_set.get(await materialize_version(north, world, "plain/a", run="9"))
+    assert anew.body.previous == last
+
+
+async def test_an_owner_of_the_input_has_its_descendants_taken_back(autojump_clock, world, nodes):
+    """North owns a part of what the institute makes from its data, verifies it by itself, and is heard."""
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await materialize_version(north, world, "plain/a")
+    b = await materialize_version(institute, world, "plain/b", A)
+    again = await materialize_version(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    assert (await publish_verification(north, again)).counts
+    await advance_time_until(lambda: get_head_id(institute, B) == b)
+    assert get_version_state(institute, again) == "rolled_back"
+
+
+async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
+    north, south = nodes[NORTH], nodes[SOUTH]
+    first = await materialize_version(north, world, "plain/a")
+    second = await materialize_version(north, world, "plain/a", run="2")
+    b = await materialize_version(nodes[INSTITUTE], world, "plain/b", A)
+    await south.service.fetch_head(A, "")
+    said = await publish_verification(south, second)
+    assert not said.counts
+    await advance_time_until(lambda: bytes.fromhex(said.verification) in north.core.record_set.state)
+    assert get_head_id(north, A) == second != first
+    assert list_taint_marks(nodes[INSTITUTE], b) == []
+    rows = list_version_reports(north.core, second)["said"]
+    assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
+
+
+async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) -> None:
+    world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(WARY))
+    async with run_virtual_nodes(world) as nodes:
+        north, institute = nodes[NORTH], nodes[INSTITUTE]
+        a = await materialize_version(north, world, "plain/a")
+        b = await materialize_version(institute, world, "plain/b", A)
+
+        async def check(*, passed: bool) -> None:
+            form = CheckRequest("plain/a", a.hex(), "rows_there", passed)
+            await north.service.call(lambda: verifications.record_check_result(north.core, form))
+
+        await check(passed=False)
+        await advance_time_until(lambda: list_taint_marks(institute, b))
+        assert get_version_state(north, a) == "promoted", (
+            "a check bars a version; a verification takes it back"
+        )
+        refused = await request_permit(nodes[BOARD], world, "plain/d", A)
+        assert "observation_failed" in {cause.code for cause in refused.causes}
+        await check(passed=True)
+        await advance_time_until(
+            lambda: (
+                not list_taint_marks(institute, b)
+                and len({list_adverse_record_ids(node) for node in nodes.values()}) == 1
+            )
+        )
+        again = await request_permit(nodes[BOARD], world, "plain/d", B, run="2")
+        assert again.outcome == "execute"
+
+
+async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world, north):
+    a = await materialize_version(north, world, "plain/a")
+    content = b"plain/a 1"
+    form = ReadRequest("", A, sha256(content).hex(), len(content))
+
+    def admitted(*, to_check: bool, intent: str = "") -> bool:
+        asked = dataclasses.replace(form, to_check=to_check, intent=intent)
+        return bool(reads.verify_read(north.core, asked).admitted)
+
+    failed = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
+    await north.service.call(lambda: verifications.record_check_result(north.core, failed))
+    assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
+    uses = await request_permit(north, world, "plain/b", A)
+    assert not admitted(to_check=True, intent=uses.intent)
+    await publish_verification(north, a)
+    assert not admitted(to_check=True), "what was verified and failed is read by nobody"
+
+
+async def test_a_warning_of_a_check_bars_nobody(autojump_clock, world, nodes, north):
+    a = await materialize_version(north, world, "plain/a")
+    form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
+    await north.service.call(lambda: verifications.record_check_result(north.core, form))
+    assert (await request_permit(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
+
+
+async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_return(
+    autojump_clock, world, nodes
+):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await materialize_version(north, world, "plain/a")
+    b = await materialize_version(institute, world, "plain/b", A)
+    again = await materialize_version(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    await institute.stop()
+    said = await publish_verification(north, again)
+    reborn = institute.reborn()
+    reborn.core.admit_records([north.core.record_set.get(bytes.fromhex(said.verification)).record])
+    # Ended between the record and what follows of it: who comes next looks at all that was said before.
+    third = reborn.reborn()
+    third.core.drain_outbox()
+    assert get_head_id(third, B) == b
+    before = len(third.core.record_set.state.list_by_kind("actuation"))
+    fourth = third.reborn()
+    fourth.core.drain_outbox()
+    assert len(fourth.core.record_set.state.list_by_kind("actuation")) == before, "it is said once"
+
+
+async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump_clock, world, nodes):
+    """A permit was there before the input was found wrong, and its actuation is carried in late."""
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await materialize_version(north, world, "plain/a")
+    a = await materialize_version(north, world, "plain/a", run="2")
+    b = await materialize_version(institute, world, "plain/b", A)
+    records = ancestry.build_record_bundle(institute.core, b)
+    assert records
+    await publish_verification(north, a)
+    await advance_time_until(lambda: get_version_state(institute, a) == "rolled_back")
+    # North owns a part of b and had never seen it.
+    north_marks = north.core.record_set.state.list_by_kind("observation")
+    await north.service.fetch_head(B, "")
+    await advance_time_until(lambda: list_taint_marks(north, b))
+    assert len(north.core.record_set.state.list_by_kind("observation")) >= len(north_marks)
+
+
+async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north = nodes[NORTH]
+        a = await materialize_version(north, world, "plain/a")
+        below = [
+            await materialize_version(north, world, f"plain/b{n}", "plain/a", run=f"b{n}") for n in range(7)
+        ]
+        await publish_verification(north, a)
+        await advance_time_until(lambda: all(list_taint_marks(north, each) for each in below))
+
+
+@pytest.mark.quick
+async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
+    a = await materialize_version(north, world, "plain/a")
+    said = await publish_verification(north, a)
+    await advance_time_until(lambda: get_version_state(north, a) == "quarantined")
+    for version, code in (
+        (bytes.fromhex(said.verification), "not_found"),
+        (sha256(b"none"), "not_found"),
+    ):
+        with pytest.raises(RequestRefusedError) as caught:
+            await publish_verification(north, version)
+        assert caught.value.code == code
+    taken: Any = next(r for r in north.core.record_set.state.list_by_kind("actuation"))
+    with pytest.raises(RequestRefusedError) as caught:
+        await publish_verification(north, taken.id)
+    assert caught.value.code == "not_promoted"
+
+
+def marks_by(node: VirtualTimeNode, version: bytes) -> list[str]:
+    """Who has marked a version, as one node holds it."""
+    said = node.core.record_set.state.list_by_kind("observation")
+    return sorted(r.member for r in said if version in r.header.subject and r.body.claim == "ancestor_failed")
+
+
+async def let_pass(seconds: float) -> None:
+    with trio.move_on_after(seconds):
+        await trio.sleep_forever()
+
+
+async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump_clock, world, north):
+    """Of three the second was found wrong while the third stood; when that is, too, the first one stands."""
+    first, second, third = [
+        await materialize_version(north, world, "plain/a", run=run) for run in ("1", "2", "3")
+    ]
+    await publish_verification(north, second)
+    await advance_time_until(lambda: has_received_invalidation(north, second))
+    assert (get_version_state(north, second), get_head_id(north, A)) == ("quarantined", third)
+    await publish_verification(north, third)
+    await advance_time_until(lambda: has_received_invalidation(north, third))
+    assert (get_version_state(north, third), get_head_id(north, A)) == ("rolled_back", first)
+
+
+async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clock, world, north):
+    first = await materialize_version(north, world, "plain/a")
+    second = await materialize_version(north, world, "plain/a", run="2")
+    form = CheckRequest("plain/a", first.hex(), "rows_there", passed=False)
+    await north.service.call(lambda: verifications.record_check_result(north.core, form))
+    await publish_verification(north, second)
+    await advance_time_until(lambda: has_received_invalidation(north, second))
+    assert (get_version_state(north, second), get_head_id(north, A)) == ("quarantined", second)
+
+
+async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes):
+    """An owner bars it; which version is the newest is its writer's to say."""
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await materialize_version(north, world, "plain/a")
+    await materialize_version(institute, world, "plain/b", A)
+    again = await materialize_version(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    await institute.stop()
+    made: Any = north.core.record_set.get(again)
+    body = msgspec.structs.replace(made.body, salt=NO_SALT)
+    said = world[NORTH].node.write(
+        "actuation",
+        body,
+        START,
+        subject=(again,),
+        outcome="rolled_back",
+        governance=made.header.governance,
+    )
+    assert [r.id for r in north.core.admit_records([said]).admitted] == [said.id]
+    assert get_head_id(north, B) == again
+    assert get_version_state(north, again) == "promoted"
+
+
+async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(autojump_clock, world, nodes):
+    north, institute, board = nodes[NORTH], nodes[INSTITUTE], nodes[BOARD]
+    await materialize_version(north, world, "plain/a")
+    a = await materialize_version(north, world, "plain/a", run="2")
+    b = await materialize_version(institute, world, "plain/b", A)
+    for node in (north, board):
+        await node.service.fetch_head(B, "")
+        await node.service.fetch_head(A, "")
+    await institute.stop()
+    await publish_verification(north, a)
+    await advance_time_until(lambda: has_received_invalidation(board, a) and marks_by(board, b))
+    assert marks_by(board, b) == marks_by(north, b) == [NORTH]
+    # Another word against the same version, at another time, says nothing new of what was made from it.
+    await let_pass(3)
+    again = VerificationRequest(a.hex(), "failed", checks=[CodedReason("columns_wrong")])
+    await north.service.call(lambda: verifications.record_verification(north.core, again))
+    await advance_time_until(lambda: len(list_version_reports(north.core, a)["said"]) == 3)
+    await let_pass(3)
+    assert marks_by(north, b) == [NORTH]
+
+
+async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await materialize_version(north, world, "plain/a")
+    a = await materialize_version(north, world, "plain/a", run="2")
+    b = await materialize_version(institute, world, "plain/b", A)
+    carried = collect_verification_records(institute.core.record_set, b)
+    await institute.stop()
+    await publish_verification(north, a)
+    await advance_time_until(lambda: has_received_invalidation(north, a))
+    # All that follows of what was said so far is said.
+    await let_pass(3)
+    assert not north.core.versions_to_recheck
+    assert marks_by(north, b) == []
+    await north.service.call(lambda: north.core.admit_records(carried))
+    await advance_time_until(lambda: marks_by(north, b) == [NORTH])
+
+
+async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_clock, world, nodes):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    a = await materialize_version(north, world, "plain/a")
+    b = await materialize_version(institute, world, "plain/b", A)
+    held = institute.core.record_set
+    made: Any = held.get(b)
+    author = world[INSTITUTE].node
+    body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": a.hex()[:16]})
+    mark = author.create_record("observation", body, START, subject=(b,), outcome="disputed")
+    known = [r.record for i in tuple(held._execution) if (r := held.get(i)) is not None]
+    for forgotten in (frozenset({a}), frozenset[bytes]()):
+        partly = RecordSet(ENGINES)
+        partly.adopt_epoch(world.genesis)
+        partly.admit([*world.common, mark, *(r for r in known if r.id not in forgotten)])
+        said = aftermath_mark(partly, author, made, START + 1)
+        assert [r.header.kind for r in said] == ([] if forgotten else ["revocation"])
+
+
+@pytest.mark.quick
+def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 1)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    south = world[SOUTH]
+    core = create_standalone_core(world, NORTH)
+    core.admit_records([south.observe(sha256(bytes([n])), "failed") for n in range(3)])
+    wakes = [any(isinstance(each, ScheduledWakeup) for each in core.drain_outbox()) for _ in range(4)]
+    assert wakes == [True, True, False, False]

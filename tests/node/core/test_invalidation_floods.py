@@ -1,0 +1,129 @@
+"""A member from whose one version very much was made, and that speaks of it without end."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.state_machines.invalidation import TAINT_RECORDS_MAX, get_version_findings
+from comity.node.core import versions_to_recheck
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.execution import Content, MaterializationRecord, Metering, Observation
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.limits import HEADER_BYTES_MAX
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from memory_coalition import BOARD, FOUR_MEMBERS, NORTH, SOUTH, START, MemoryCoalition, MemoryOrganization
+from virtual_time_nodes import FrozenClock, create_standalone_core
+
+
+class Passing(FrozenClock):
+    """A clock by which a second passes whenever somebody looks."""
+
+    _seconds = itertools.count(START)
+
+    def now(self) -> int:
+        return next(self._seconds)
+
+
+def version(
+    writer: MemoryOrganization, partition: str, *inputs: bytes, owners: tuple[str, ...], **state: Any
+) -> SignedRecord:
+    """What a member says that it made, under a permit that nobody gave, and whose it says that it is."""
+    body = MaterializationRecord(
+        salt=NO_SALT,
+        intent=writer.intent("plain/a").id,
+        permit=sha256(b"permit"),
+        start=sha256(b"start"),
+        asset=f"{writer.name}/plain/a",
+        partition=partition,
+        generation=1,
+        attempt=1,
+        content=Content(digest=sha256(b"content"), size=1, media_type="text/csv"),
+        inputs=inputs,
+        metering=Metering(authority=sha256(b"authority")),
+    )
+    governed = GovernanceState(tier=0, realm="production", owners=owners, purpose="care", weight=0, **state)
+    return writer.node.create_record("actuation", body, START, outcome="promoted", governance=governed)
+
+
+def used(world: MemoryCoalition, count: int) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
+    """Clinic North's node, a version of Clinic South's, and what was made from it, of which both own a part."""
+    south, core = world[SOUTH], create_standalone_core(world, NORTH)
+    source = version(south, "", owners=(SOUTH,))
+    made = [version(south, str(n), source.id, owners=(NORTH, SOUTH)) for n in range(count)]
+    assert not core.admit_records([south.intent("plain/a"), source, *made]).rejected
+    settle(core)
+    return core, source, made
+
+
+def settle(core: CoalitionCore) -> int:
+    """Say all that follows. Returns in how many turns."""
+    turns = 0
+    while core.versions_to_recheck:
+        core.drain_outbox()
+        turns += 1
+    return turns
+
+
+def said_by(core: CoalitionCore, member: str) -> int:
+    held = core.record_set.state
+    return sum(r.member == member for kind in ("observation", "revocation") for r in held.list_by_kind(kind))
+
+
+def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_end() -> None:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core, source, made = used(world, 2)
+    south, core.clock = world[SOUTH], Passing()
+    for turn in range(TAINT_RECORDS_MAX + 4):
+        body = Observation(salt=NO_SALT, claim="check", weight=turn)
+        found = south.node.create_record("observation", body, START, subject=(source.id,), outcome="failed")
+        core.admit_records([found])
+        settle(core)
+        back = Revocation(salt=NO_SALT, reason=f"mistaken_{turn}")
+        core.admit_records([south.owner.create_record("revocation", back, START, subject=(found.id,))])
+        settle(core)
+    # Each mark but the last was taken back.
+    assert said_by(core, NORTH) == len(made) * (2 * TAINT_RECORDS_MAX - 1)
+
+
+def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    core, source, made = used(world, 9)
+    core.admit_records([world[BOARD].observe(source.id, "failed")])
+    assert settle(core) == 1
+    # Who has one is heard, a few versions at a time.
+    core.admit_records([world[SOUTH].observe(source.id, "failed")])
+    assert settle(core) >= len(made) // 2
+    assert said_by(core, NORTH) == len(made)
+
+
+def test_a_version_whose_header_is_full_is_barred_and_ends_no_node() -> None:
+    """Owners of inputs say what restrictions stand in the header of what is made from them."""
+    world = MemoryCoalition(FOUR_MEMBERS)
+    north, core = world[NORTH], create_standalone_core(world, NORTH)
+
+    def made(last: int) -> SignedRecord:
+        lengths = {f"o{n:02}": 245 for n in range(28)} | {"rest": last}
+        restrictions = tuple(Obligation(code, {"x": "y" * length}) for code, length in lengths.items())
+        return version(north, "", owners=(NORTH, SOUTH), restrictions=restrictions)
+
+    room = HEADER_BYTES_MAX - len(made(100).header_bytes)
+    full = made(100 + room)
+    assert len(full.header_bytes) == HEADER_BYTES_MAX
+    assert not core.admit_records([north.intent("plain/a"), full]).rejected
+    core.admit_records([world[SOUTH].sign_verification(full.id, "row_count_wrong", outcome="failed")])
+    settle(core)
+    verified = core.record_set.get(full.id)
+    assert verified is not None
+    found = get_version_findings(core.record_set, verified, core.clock.now())
+    assert found is not None
+    assert found.codes == {"verification_failed"}

@@ -1,0 +1,94 @@
+"""The machine of a node dies, and the node starts on another one with only what it had synced."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
+from comity.attestation.state_machines.voter import VoteRequestArrived
+from comity.node.client.problems import RequestRefusedError
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.service import CoalitionService
+from comity.protocol.exchange.frames import DeclineFrame
+from comity.protocol.serialization.envelope import SignedRecord
+from core_callbacks import DENY_ALL
+from crash_points import CrashableMemoryStore, SimulatedClock
+from in_process_nodes import build_clean_environment, create_short_temp_dir
+from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
+from system_tools import ROOT, require_tool, skip_or_fail_in_ci
+from virtual_time_nodes import InlineRunner
+
+DEATHS, THOROUGH_DEATHS = 4, 100
+
+
+@pytest.mark.slow
+def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thorough: bool) -> None:
+    """`machine_failure_trial` has the checks. COMITY_SEED chooses other moments for the kills."""
+    if os.geteuid() != 0:
+        skip_or_fail_in_ci("a volume that loses unsynced writes needs root")
+    if not Path("/dev/loop-control").exists():
+        pytest.skip("a volume that loses unsynced writes needs loop devices, which most containers lack")
+    require_tool("mkfs.ext4", "e2fsprogs")
+    deaths = THOROUGH_DEATHS if thorough else DEATHS
+    program = [
+        require_tool("unshare", "util-linux"),
+        "--mount",
+        sys.executable,
+        ROOT / "tests/support/machine_failure_trial.py",
+    ]
+    with create_short_temp_dir() as place:
+        words = [*program, place, os.environ.get("COMITY_SEED", "1"), str(deaths)]
+        with subprocess.Popen(words, env=build_clean_environment(), start_new_session=True) as process:
+            try:
+                assert process.wait() == 0
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        counts = json.loads((place / "counts.json").read_text())
+    assert min(counts["ask"], counts["address"]) >= deaths, counts
+    assert min(counts["vote"], counts["interrupted"]) > 0, counts
+
+
+def service_on(world: MemoryCoalition, store: CrashableMemoryStore) -> CoalitionService:
+    """A node whose clock is behind: by that clock, it started before it was asked."""
+    identity = NodeIdentity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
+    core = CoalitionCore(
+        identity, store, SimulatedClock([START], START - 60), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
+    core.admit_records(world.common)
+    return CoalitionService(core, InlineRunner())
+
+
+async def test_a_machine_whose_clock_is_behind_gives_no_second_vote() -> None:
+    world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
+    effects = world[NORTH].requester.handle(START, IntentFiled(world[NORTH].intent("plain/a"), ()))
+    (asked,) = (
+        VoteRequestArrived(each.ask, each.attached) for each in effects if isinstance(each, SendVoteRequest)
+    )
+    old = service_on(world, store)
+    assert isinstance(await old.call(old.core.evaluate_vote_request, asked), SignedRecord)
+    new = service_on(world, store.recover_after_crash("power"))
+    new.core.admit_records([world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)])
+    assert await new.call(new.core.evaluate_vote_request, asked) == DeclineFrame(code="voted_before")
+
+
+async def test_a_record_is_synced_even_if_its_request_ends_with_an_error() -> None:
+    world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
+    service, record = service_on(world, store), world[SOUTH].intent("plain/a")
+
+    def refuse() -> None:
+        store.put([record], own=True)
+        raise RequestRefusedError("slot_taken", "another run was first")
+
+    with pytest.raises(RequestRefusedError):
+        await service.call(refuse)
+    assert store.recover_after_crash("power").find_existing_ids([record.id])

@@ -1,0 +1,29 @@
+"""What a node keeps in memory of the records that it has stored: a bounded number, and what these speak of."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.attestation.state_machines import recent_records
+from comity.protocol.serialization.identifiers import sha256
+from memory_coalition import NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
+
+HELD = 8
+LONG = 400
+"""Each record here has more bytes."""
+
+
+def test_what_is_let_go_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent_records, "RECENT_BYTES_MAX", HELD * LONG)
+    world = MemoryCoalition()
+    core, south = create_standalone_core(world, NORTH), world[SOUTH]
+    permit = sha256(b"permit")
+    early, late = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
+    others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * HELD)]
+    core.admit_records([early])
+    assert [record.id for record in core.record_set.list_permit_records(permit)] == [early.id]
+    core.admit_records([*others, late])
+    assert len(core.record_set._ids_by_subject) <= HELD
+    found = {record.id for record in core.record_set.list_permit_records(permit)}
+    assert found == {early.id, late.id}

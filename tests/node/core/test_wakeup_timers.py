@@ -1,0 +1,64 @@
+"""A node's own alarm: everything that wants to be woken is, however many want it and in whatever order."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from comity.node.core.outgoing import ScheduledWakeup
+from comity.node.core.service import CLOCK_READ_EVERY_S, CoalitionService
+from memory_store import MemoryStore
+from virtual_time_nodes import InlineRunner, TrioClock
+
+
+class Sleeper:
+    """A core that only counts when it was woken."""
+
+    def __init__(self) -> None:
+        self.clock, self.store = TrioClock(), MemoryStore()
+        self.woken: list[float] = []
+        self.outbox: list[Any] = []
+
+    def process_timers(self) -> None:
+        self.woken.append(round(self.clock.monotonic(), 3))
+
+    def drain_outbox(self) -> list[Any]:
+        outgoing, self.outbox = self.outbox, []
+        return outgoing
+
+
+@pytest.mark.parametrize("after", [(5.0, 10.0), (10.0, 5.0), (5.0, 7.0, 6.0)])
+async def test_a_later_alarm_is_kept(
+    autojump_clock: trio.testing.MockClock, after: tuple[float, ...]
+) -> None:
+    core: Any = Sleeper()
+    service = CoalitionService(core, InlineRunner())
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + each) for each in after]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(service._run_timer_loop)
+        await service.call(lambda: None)
+        with trio.move_on_after(20):
+            await trio.sleep_forever()
+        nursery.cancel_scope.cancel()
+    assert core.woken == sorted(after)
+
+
+async def test_an_alarm_rings_soon_after_the_clock_was_set_forward(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    core: Any = Sleeper()
+    service, month = CoalitionService(core, InlineRunner()), 30 * 24 * 3_600.0
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + month)]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(service._run_timer_loop)
+        await service.call(lambda: None)
+        with trio.move_on_after(1):
+            await trio.sleep_forever()
+        core.clock.zero -= month
+        with trio.move_on_after(CLOCK_READ_EVERY_S):
+            await trio.sleep_forever()
+        nursery.cancel_scope.cancel()
+    assert len(core.woken) == 1

@@ -1,0 +1,128 @@
+"""What `comity dev` founds is of the realm `preview/dev`, and nothing brings it into production."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    run_solo_node,
+    submit_step,
+)
+from comity.node.client import NotPermittedError, ReadRequest, StepResponse
+from comity.node.dev import coalition_setup as dev_founding
+from comity.node.dev import folder as dev
+from comity.node.dev.folder import REALM, WRONG_ENVIRONMENT_REASON, DevFolder
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from in_process_nodes import InProcessNode, create_short_temp_dir, open_node_group
+
+pytestmark = pytest.mark.slow_file
+
+HELLO = "first.dev.test/hello"
+WANTED = "first.dev.test/wanted"
+
+
+@pytest.fixture
+def folder() -> Iterator[DevFolder]:
+    with create_short_temp_dir() as place:
+        yield DevFolder(place / "dev", kept=True)
+
+
+@asynccontextmanager
+async def running(folder: DevFolder) -> AsyncGenerator[list[InProcessNode]]:
+    """The coalition as the product founds it, its nodes in this process."""
+    await trio.to_thread.run_sync(dev_founding.create_dev_coalition, folder)
+    async with open_node_group() as here:
+        houses = [await here.start(each.home) for each in folder.members]
+        for house in houses:
+            await house.wait_for_status(lambda status: status["reachable"] == 3)
+        for house in houses:
+            await house.wait_for_status(lambda status: status["votes"] and status["governance_complete"])
+        yield houses
+
+
+async def make_hello(folder: DevFolder) -> StepResponse:
+    return await trio.to_thread.run_sync(dev_founding.materialize_first_asset, folder)
+
+
+async def in_production(house: InProcessNode, *inputs: str) -> StepResponse:
+    """What a member gets that gives its automation a credential for production, which nobody can keep it from."""
+    await publish_automation_credential(house, realms=(PRODUCTION,))
+    answer = await submit_step(house, build_step_request("wanted", *inputs, purpose="dev"))
+    shown = await house.call_api(lambda client: client.get_intent(answer.intent), "reader")
+    assert shown["realm"] == PRODUCTION
+    return answer
+
+
+def codes(answer: StepResponse) -> set[str]:
+    return {cause.code for cause in answer.causes}
+
+
+async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
+    async with running(folder) as (first, *_):
+        answer = await make_hello(folder)
+        assert (answer.outcome, set(answer.votes.values())) == ("execute", {"execute"})
+        assert len(answer.votes) == 3
+        shown = await first.call_api(lambda client: client.get_intent(answer.intent), "reader")
+        assert shown["realm"] == REALM
+        (made,) = (await first.call_api(lambda client: client.get_lineage("hello"), "reader"))["actuations"]
+        record = await first.call_api(lambda client: client.get_record(made["actuation"]), "reader")
+        assert record["header"]["realm"] == REALM
+        for row in await first.call_api(lambda client: client.list_credentials(), "reader"):
+            assert row["realms"] == [REALM]
+
+
+async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> None:
+    async with running(folder) as (first, *_):
+        answer = await in_production(first)
+        assert (answer.outcome, codes(answer)) == ("refuse", {WRONG_ENVIRONMENT_REASON})
+        # Every member refuses it by itself, the asking one too.
+        assert list(answer.votes.values()) == ["refuse"] * 3
+
+
+async def test_production_reads_nothing_that_was_made_in_dev(
+    folder: DevFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also where nobody's rules say so."""
+    for name in ("RULES", "OWNER_RULES"):
+        monkeypatch.setattr(dev_founding, name, dev.RULES.partition('@id("preview-only")')[0])
+    async with running(folder) as (first, second, _):
+        await make_hello(folder)
+        assert (
+            await submit_step(second, build_step_request("wanted", HELLO, purpose="dev"))
+        ).outcome == "execute"
+        for house in (first, second):
+            with pytest.raises(NotPermittedError, match="no materialization record"):
+                await in_production(house, HELLO)
+        with pytest.raises(NotPermittedError, match="only in a preview"):
+            await submit_step(first, build_step_request("wanted", HELLO, purpose="dev"))
+
+
+async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
+    content = b"content"
+
+    def read(sidecar: str) -> ReadRequest:
+        return ReadRequest("", WANTED, sha256(content).hex(), len(content), sidecar=sidecar)
+
+    async with running(folder) as (first, second, _):
+        sidecar = await materialize_output(
+            first, await submit_step(first, build_step_request("wanted", purpose="dev")), content
+        )
+        assert (await second.call_api(lambda client: client.verify_input(read(sidecar)))).admitted
+    with create_short_temp_dir() as place:
+        async with run_solo_node(place) as stranger:
+            answer = await stranger.call_api(lambda client: client.verify_input(read(sidecar)))
+            assert not answer.admitted
+            rows = await stranger.call_api(lambda client: client.list_partner_assets())
+            assert rows == []
+
+
+@pytest.mark.quick
+def test_its_members_are_nobodys_domain(folder: DevFolder) -> None:
+    assert [each.member for each in folder.members] == ["first.dev.test", "second.dev.test", "third.dev.test"]

@@ -1,0 +1,106 @@
+"""The local node under the rules of a project: the names that it takes from them, and its end when nobody uses it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+import trio
+
+from comity.gossip.no_peers import NullTransport
+from comity.node.client import NodeClient
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.local_node.project_rules import apply_project_policy
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import read_node_directory, run_node
+from comity.protocol.errors import ConfigError
+from in_process_nodes import create_short_temp_dir
+from waiting import PollTimer
+
+IDLE_S = 1.5
+"""Longer than the gap between two requests on a busy machine."""
+POLICY = """\
+rules = "policy.cedar"
+[[assets]]
+pattern = "clinic.example/patients"
+data_class = "health"
+[[assets]]
+pattern = "*/**"
+data_class = "data"
+[[purposes]]
+name = "survival_study"
+"""
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalNode]:
+    """The local node of a project whose rules name its organization. Nothing of it is there yet."""
+    with create_short_temp_dir() as place:
+        monkeypatch.setenv("XDG_STATE_HOME", str(place))
+        found = LocalNode(place / "project", ruled=True)
+        found.rules_dir.mkdir(parents=True)
+        found.state_dir.mkdir(parents=True)
+        (found.rules_dir / "policy.toml").write_text(POLICY)
+        (found.rules_dir / "policy.cedar").write_text('@id("all") permit(principal, action, resource);')
+        yield found
+
+
+def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNode) -> None:
+    apply_project_policy(node)
+    config = read_config(NodeDirectory(node.home).config)
+    assert (config.member, config.purpose) == ("clinic.example", "survival_study")
+    (policy,) = read_coalition_file(NodeDirectory(node.home).coalition).get_records_by_kind("policy")
+    assert b"clinic.example/**" in policy.body_bytes
+    assert b"*/**" not in policy.body_bytes.replace(b"clinic.example/**", b"")
+    assert EXTERNAL_DOMAIN.encode() not in policy.body_bytes
+
+
+def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: LocalNode) -> None:
+    apply_project_policy(node)
+    held = NodeDirectory(node.home).coalition.read_bytes()
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
+    with pytest.raises(ConfigError, match=r"policy\.toml:4: .*did you mean data_class"):
+        apply_project_policy(node)
+    assert NodeDirectory(node.home).coalition.read_bytes() == held
+    assert node.read_active_digest() != node.compute_rules_digest()
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("health", "private"))
+    apply_project_policy(node)
+    assert len(read_coalition_file(NodeDirectory(node.home).coalition).epochs) == 2
+    assert node.read_active_digest() == node.compute_rules_digest()
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("clinic", "other"))
+    with pytest.raises(
+        ConfigError, match=r"from clinic\.example to other\.example\. To start over .*, delete"
+    ):
+        apply_project_policy(node)
+
+
+@pytest.mark.slow
+async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
+    apply_project_policy(node)
+    contents, asked = read_node_directory(NodeDirectory(node.home)), trio.Event()
+
+    async def run(task_status: trio.TaskStatus[None]) -> None:
+        await run_node(
+            contents,
+            ready=lambda _: task_status.started(),
+            make_transport=lambda _house, _handler: NullTransport(),
+            stop=trio.Event(),
+            idle_s=IDLE_S,
+        )
+        asked.set()
+
+    with trio.fail_after(20):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(run)
+            client = NodeClient(
+                NodeDirectory(node.home).socket,
+                NodeDirectory(node.home).get_token_path("reader").read_text().strip(),
+            )
+            began, wait = trio.current_time(), PollTimer(20)
+            while trio.current_time() < began + 2 * IDLE_S:
+                await wait.pause_async()
+                await trio.to_thread.run_sync(client.get_status)
+            assert not asked.is_set()
+            await asked.wait()

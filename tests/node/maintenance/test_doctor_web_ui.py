@@ -1,0 +1,80 @@
+"""The doctor's check of the web page behind a proxy: each way in which browsers do not reach it has its sentence."""
+
+from __future__ import annotations
+
+import json
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from comity.node.clock import SystemClock
+from comity.node.maintenance.doctor_findings import DoctorContext
+from comity.node.maintenance.doctor_web_ui import check_web_ui
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import NodeDirectory
+from memory_coalition import NORTH
+from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environment
+
+HOST = "comity.clinic-north.example"
+ENDED = {"code": "session_ended", "message": "there is no session", "hint": ""}
+NOT_NAMED = {
+    "code": "host_wrong",
+    "message": "The proxy is not forwarding the Host header.",
+    "hint": "In nginx, add a directive.",
+}
+
+
+def finding(place: Path, **settings: str) -> tuple[str, str]:
+    config = Config(member=NORTH, node=f"spiffe://{NORTH}/node/n1", **settings)
+    examined = DoctorContext(NodeDirectory(place), SystemClock(), {}, config=config, responses={"status": {}})
+    (found,) = check_web_ui(examined)
+    return found.verdict, found.sentence
+
+
+def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
+    assert finding(place) == ("ok", "The web UI is disabled, because `listen` is not set under [page].")
+    assert finding(place, page_listen="127.0.0.1:8410")[0] == "ok"
+
+
+@pytest.mark.mostly_slow(4)
+@pytest.mark.parametrize(
+    ("status", "body", "said"),
+    [
+        (401, ENDED, ""),
+        (403, NOT_NAMED, "The proxy is not forwarding the Host header. In nginx, add a directive."),
+        (502, "<html>", "the reverse proxy returned HTTP 502 because it can't reach 127.0.0.1:8410"),
+        (200, ["hello"], "the response (HTTP 200) did not come from this node's web UI"),
+    ],
+)
+def test_what_answers_at_the_address_is_told(place: Path, status: int, body: object, said: str) -> None:
+    class Answers(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            # As browsers ask: a proxy that does not pass the host name on is noticed by the origin.
+            assert self.headers["Origin"] == f"https://{HOST}"
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+        def log_message(self, *arguments: object) -> None:
+            del arguments
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Answers)
+    trusted = enable_tls(server, place, HOST)
+    settings = {"page_listen": "127.0.0.1:8410", "page_address": f"https://{HOST}"}
+    with serve_in_thread(server), run_proxy({f"{HOST}:443": server.server_port}) as way:
+        with use_proxy_environment(way.url, SSL_CERT_FILE=str(trusted)):
+            expected = (
+                ("warning", f"https://{HOST}: {said}")
+                if said
+                else ("ok", f"The web UI is reachable at https://{HOST}")
+            )
+            assert finding(place, **settings) == expected
+        with use_proxy_environment(way.url):
+            assert "doesn't trust the TLS certificate" in finding(place, **settings)[1]
+
+
+def test_nobody_at_the_address_is_told(place: Path) -> None:
+    with run_proxy({}) as way, use_proxy_environment(way.url):
+        said = finding(place, page_listen="127.0.0.1:8410", page_address=f"https://{HOST}")
+        assert said[1].startswith(f"https://{HOST}: no response: the proxy returned 502")

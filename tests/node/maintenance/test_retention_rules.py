@@ -1,0 +1,304 @@
+"""A backup, a restore, a pruning, a new key and a withdrawal do to a home what `comity.node.retention_rules` declares."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tarfile
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+import warehouse_clinic
+from agents import create_agent, create_query_member
+from comity.node.clock import SystemClock
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
+from comity.node.node_dir.node_directory import NodeDirectory, SubPath
+from comity.node.offline_signing import open_stopped_node
+from comity.node.retention_rules import FILES, TABLES, find_file_retention_rule
+from comity.node.store.queries import Store
+from node_directory_inventory import find_items_without_retention_rule, iter_node_tables, list_node_files
+from older_stores import execute_sql
+from script_clinic import run_copy_step, run_source_step
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    STUDY_POLICY,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
+from warehouses import create_warehouse, parametrize_engines
+
+pytestmark = pytest.mark.xdist_group("fates")
+PERSON = "Bo_zq"
+RULES = build_asset_rule(
+    "cohort",
+    '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
+) + build_asset_rule(
+    "groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")'
+)
+OF_A_PROCESS = ("-wal", "-shm", ".lock", ".sock")
+
+
+@dataclass
+class Contents:
+    """The bytes of a home's files, and the rows of its tables by database and table."""
+
+    files: dict[str, bytes]
+    tables: dict[tuple[str, str], set[tuple]]
+
+    @classmethod
+    def of(cls, home: Path) -> Contents:
+        rows = {
+            (database, table): set(connection.execute(f"SELECT * FROM {table}"))
+            for database, table, connection in iter_node_tables(home)
+        }
+        kept = {name: path for name, path in list_node_files(home).items() if not name.endswith(OF_A_PROCESS)}
+        return cls({name: path.read_bytes() for name, path in kept.items()}, rows)
+
+    def changed(self, later: Contents) -> tuple[set[str], set[str]]:
+        """The files that differ later, and the tables that have lost or changed a row."""
+        names = self.files.keys() | later.files.keys()
+        return (
+            {name for name in names if self.files.get(name) != later.files.get(name)},
+            {
+                table
+                for (database, table), rows in self.tables.items()
+                if rows - later.tables[database, table]
+            },
+        )
+
+    def check(self, later: Contents, event: str) -> set[str]:
+        """Fail if something has changed that stays. Returns the names of all that has changed."""
+        files, tables = self.changed(later)
+        assert [name for name in files if getattr(find_file_retention_rule(name), event) == "stays"] == []
+        assert [name for name in tables if getattr(TABLES[name], event) == "stays"] == []
+        return files | tables
+
+
+@dataclass
+class Used:
+    """A stopped node with two coalitions, before and after a withdrawal."""
+
+    home: Path
+    before: Contents
+    after: Contents
+    holders: tuple[set[str], set[str]]
+
+    def copy(self, place: Path) -> Path:
+        """A home whose stores take their files for their own."""
+        home = Path(shutil.copytree(self.home, place / "home", ignore=shutil.ignore_patterns("*.sock")))
+        for store in home.glob("store*.sqlite3"):
+            execute_sql(
+                store, "UPDATE facts SET value = ? WHERE name = 'opened'", f"{store.stat().st_ino} closed"
+            )
+        return home
+
+
+def holding(home: Path) -> set[str]:
+    """The files in which a stranger finds the person."""
+    paths = {name: path for name, path in list_node_files(home).items() if path.is_file()}
+    return {
+        name
+        for name, path in paths.items()
+        if PERSON.encode() in path.read_bytes()
+        or (path.suffix == ".parquet" and PERSON in pd.read_parquet(path).to_csv())
+    }
+
+
+@pytest.fixture(scope="module")
+def used() -> Iterator[Used]:
+    with run_study_harness() as here, pytest.MonkeyPatch.context() as patched:
+        patched.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
+        north, institute = create_query_member(here, NORTH), here.member(INSTITUTE)
+        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULES)
+        here.create_coalition("study", [north, institute], STUDY_POLICY)
+        store = comity.Files(north.home / "data", exchange=here.place / "shared", publish=["*"])
+        ours = {"home": north.home, "store": store}
+        own = ours | {"store": comity.Files(north.home / "data")}
+
+        def withdraw(*names: str) -> None:
+            run_source_step(
+                comity.Asset("people", subject="name"), pd.DataFrame({"name": ["nobody", *names]}), **own
+            )
+
+        back_up_node(north)
+        north.comity("key", "share", "study", "--coalition", "study", "--out", here.place / "study.key")
+        north.comity("observe", "start", "watched")
+        north.bridge.list_partner_assets()
+        withdraw()
+        run_source_step("cohort", pd.DataFrame({"name": ["Ada", "Ada", PERSON]}), **own)
+        run_copy_step("cohort", "groups", **own)
+        for _ in range(4):
+            run_source_step("released", pd.DataFrame({"count": [1]}), **ours)
+        assert (PERSON,) in create_agent(north, "--read", "**", "--coalition", "home").query_rows(
+            "SELECT name FROM cohort"
+        )
+        before, holders = Contents.of(north.home), holding(north.home)
+
+        withdraw(PERSON)
+        wait_until_truthy(lambda: len(north.bridge.list_out_of_date_versions("store")) == 2)
+        north.comity("node", "prune", "--out-of-date", north.home / "data", "--yes")
+        wait_until_truthy(
+            lambda: PERSON not in north.run_for_output("withheld", "groups", "--coalition", "home")
+        )
+        after, left = Contents.of(north.home), holding(north.home)
+        north.stop()
+        institute.stop()
+        yield Used(north.home, before, after, (holders, left))
+
+
+def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) -> None:
+    assert {table for _, table, _ in iter_node_tables(used.home)} == TABLES.keys()
+    folders = (
+        "further",
+        "keys",
+        "tokens",
+        "invitations",
+        "given_away",
+        "workers",
+        "extracts",
+        "pooling",
+        "shared_files",
+        "logs",
+        "proposals",
+    )
+    named = [
+        name
+        for name, value in vars(NodeDirectory).items()
+        if isinstance(value, SubPath) and name not in folders
+    ]
+    names = {
+        getattr(home, name).as_posix()
+        for name in named
+        for home in (NodeDirectory(Path()), NodeDirectory(Path(), "0" * 32))
+    }
+    for name in names | list_node_files(used.home).keys():
+        fates = [file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.path_patterns)]
+        assert (name, len(fates)) == (name, 1)
+
+    home = used.copy(place)
+    (home / "keys/notes.json").touch()
+    execute_sql(home / "agents.sqlite3", "CREATE TABLE answers (text)")
+    assert find_items_without_retention_rule(home) == ["answers in agents.sqlite3", "keys/notes.json"]
+
+
+def test_a_withdrawal_erases_every_value_of_the_person(used: Used) -> None:
+    holders, left = used.holders
+    assert ({name.partition("/")[0].partition(".")[0] for name in holders}, left) == (
+        {"store", "extracts"},
+        set(),
+    )
+    files, tables = used.before.changed(used.after)
+    # The new version of the list has an index.
+    gone = {name for name in files if name in used.before.files}
+    assert {find_file_retention_rule(name).withdrawal for name in gone} == {"changes", "erased"}
+    # A running node goes on with its logs, and reads its partner's feed.
+    running = {"facts", "checkpoints", "witnessed", "cosigned", "cursors", "verified_marks", "observations"}
+    assert tables - running == {name for name, table in TABLES.items() if table.withdrawal != "stays"}
+
+
+def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
+    home, file, restored = used.copy(place), place / "backup", place / "restored"
+    command_line.run_comity("node", "backup", file, "--home", home)
+    before = Contents.of(home)
+    with tarfile.open(file) as archive:
+        held = set(archive.getnames()) - {"backup.json"}
+    assert held == {name for name in before.files if find_file_retention_rule(name).backup != "left out"}
+    assert {"given-away", "subjects", "agents.sqlite3"} < {name.partition("/")[0] for name in held}
+
+    command_line.run_comity(
+        "node", "restore", file, restored, "--organization-key", home / "keys/organization.pem"
+    )
+    after = Contents.of(restored)
+    files, tables = before.changed(after)
+    for name in before.files:
+        fate = find_file_retention_rule(name)
+        if fate.restore == "returns" and fate.backup != "database":
+            assert name not in files
+        if fate.restore in ("lost", "changes"):
+            assert (name, name in after.files) == (name, fate.restore == "changes")
+    assert not any(after.files.get(name) == data for name, data in before.files.items() if "tokens/r" in name)
+    assert [name for name in tables if TABLES[name].restore == "returns"] == []
+    with closing(Store(NodeDirectory(restored).store)) as store:
+        assert store.copied_at
+
+
+def test_a_pruning(used: Used, place: Path) -> None:
+    home = used.copy(place)
+    before = Contents.of(home)
+    for coalition in NodeDirectory(home).list_coalitions():
+        with open_store(coalition.store) as store:
+            execute_pruning_plan(store, plan_pruning(store, SystemClock().now() + 60), bool)
+    changed = before.check(Contents.of(home), "pruning")
+    assert {"records", "subjects", "once", "outputs", "intents"} < changed
+
+
+def test_a_new_key(used: Used, place: Path) -> None:
+    home = used.copy(place)
+    before = Contents.of(home)
+    command_line.run_comity("key", "renew", "--home", home)
+    with open_stopped_node(NodeDirectory(home)):
+        pass
+    changed = before.check(Contents.of(home), "new_key")
+    assert {"keys/node.pem", "card.toml", "coalition.toml"} < changed
+
+
+def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path) -> None:
+    home = used.copy(place)
+    NodeDirectory(home).list_coalitions()[1].coalition.unlink()
+    refused = command_line.run_comity("node", "backup", place / "backup", "--home", home, status=2)
+    assert ("would lose that coalition's rules" in refused.errors, (place / "backup").exists()) == (
+        True,
+        False,
+    )
+
+
+def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, place: Path) -> None:
+    home, earlier = used.copy(place), place / "backup"
+    earlier.write_text("sound")
+    NodeDirectory(home).coalition.write_text("[")
+    refused = command_line.run_comity("node", "backup", earlier, "--force", "--home", home, status=2)
+    assert ("is corrupted" in refused.errors, earlier.read_text()) == (True, "sound")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dialect", parametrize_engines("duckdb", "postgresql"))
+def test_a_restore_with_tables_in_an_engine(dialect: str) -> None:
+    """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""
+    engine = create_warehouse(dialect)
+    with run_study_harness() as here:
+        north = here.member(NORTH)
+        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+
+        def write(name: str, query: str, *sources: str) -> None:
+            *inputs, output = (comity.Asset(asset, table=engine.table(asset)) for asset in (*sources, name))
+            with warehouse_clinic.open_step(north, inputs=inputs, outputs=[output]) as step:
+                step.write(name, engine.query(query))
+
+        write("kept", "select 1 as n")
+        write("replaced", "select 2 as n")
+        file = back_up_node(north)
+        write("replaced", "select 3 as n")
+        write("added", "select 4 as n")
+        restore_node(here, north, file)
+
+        write("result", "select n from {s}.kept", "kept")
+        for name in ("replaced", "added"):
+            with pytest.raises(comity.StepError):
+                write("result", f"select n from {{s}}.{name}", name)
+            assert engine.rows("result") == [(1,)]
+        for name, number in (("replaced", 5), ("added", 6)):
+            write(name, f"select {number} as n")
+            write("result", f"select n from {{s}}.{name}", name)
+            assert engine.rows("result") == [(number,)]

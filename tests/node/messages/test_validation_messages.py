@@ -1,0 +1,96 @@
+"""A value that does not fit a form is described without the words of a schema."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+
+from comity.node.api import operations
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import OutputSpec, StepRequest
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
+from comity.node.intents.drafting.drafts import build_draft_evaluation_context, draft_intent
+from comity.node.messages.validation_errors import describe_validation_error
+from comity.node.signing.credentials import CredentialOptions, _build_credential_body
+from comity.protocol.bodies.execution import Content
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.serialization.encoding import decode, encode
+from memory_coalition import NORTH, MemoryCoalition, derive_test_key
+from virtual_time_nodes import create_standalone_core
+
+STEP: dict[str, Any] = {"orchestrator": "d", "run": "r", "step": "s", "job": "j", "code": "c", "outputs": []}
+
+
+class Form(msgspec.Struct, forbid_unknown_fields=True):
+    mode: Literal["live", "standing"] = "live"
+    days: Annotated[int, msgspec.Meta(ge=1, le=9)] = 1
+    names: Annotated[
+        tuple[Annotated[str, msgspec.Meta(min_length=1, pattern="^[a-z]*$")], ...], msgspec.Meta(max_length=2)
+    ] = ()
+    sizes: dict[str, float] = {}
+
+
+@pytest.mark.parametrize(
+    ("form", "value", "said"),
+    [
+        (
+            StepRequest,
+            STEP | {"outputs": [{"asset": "a"}, {"asset": "released", "columns": ["x", 3]}]},
+            "entry 2 of columns in entry 2 of outputs (released): expected a string, but got an integer",
+        ),
+        (StepRequest, STEP | {"outputs": [{}]}, "entry 1 of outputs: missing required field asset"),
+        (StepRequest, STEP | {"outputs": 3}, "outputs: expected a list, but got an integer"),
+        (StepRequest, [], "expected an object, but got a list"),
+        (Form, {"mode": "alive"}, "mode: alive is not an allowed value"),
+        (Form, {"days": 0}, "days: must be at least 1"),
+        (Form, {"days": 10}, "days: must be at most 9"),
+        (Form, {"names": ["a", ""]}, "entry 2 of names: must not be empty"),
+        (Form, {"names": ["A"]}, "entry 1 of names: contains invalid characters"),
+        (Form, {"names": ["a", "b", "c"]}, "names: must have at most 2 entries"),
+        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: expected a number, but got a string"),
+        (Form, {"day": 1}, "unknown field day"),
+    ],
+)
+def test_people_read_which_part_does_not_fit_and_why(form: Any, value: Any, said: str) -> None:
+    with pytest.raises(msgspec.ValidationError) as caught:
+        msgspec.json.decode(json.dumps(value), type=form)
+    assert describe_validation_error(caught.value, value) == said
+
+
+def test_the_form_of_a_record_is_no_word_for_people() -> None:
+    data = encode(msgspec.structs.replace(Content(b"\0" * 32, 1, "text/csv"), columns=("", "a")))
+    with pytest.raises(DecodeError, match=r"\$\.columns\[0\]") as caught:
+        decode(data, Content, 1_000)
+    assert describe_validation_error(caught.value) == "entry 1 of columns: must not be empty"
+    assert describe_validation_error(ValueError("it is too late")) == "it is too late"
+
+
+async def test_a_request_is_refused_in_these_words() -> None:
+    async def body() -> bytes:
+        return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
+
+    request = SimpleNamespace(headers={"content-type": "application/json"}, body=body)
+    with pytest.raises(
+        RequestRefusedError, match=r"^columns in entry 1 of outputs \(released\): expected a list"
+    ):
+        await operations._parse_json_body(request, StepRequest)
+
+
+def test_an_intent_is_refused_in_these_words() -> None:
+    world = MemoryCoalition((NORTH,))
+    core, credential = create_standalone_core(world, NORTH), world[NORTH].credentials["automation/main"][1].id
+    form = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
+    with pytest.raises(
+        RequestRefusedError, match=r"^media_type in entry 1 of classes: must have at most 255"
+    ):
+        build_draft_evaluation_context(core, draft_intent(core, form, StepDefaults("care", credential)))
+
+
+def test_a_credential_is_refused_in_these_words() -> None:
+    wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
+    with pytest.raises(ConfigError, match="entry 1 of classes: contains invalid characters"):
+        _build_credential_body(NORTH, wish, ["**"], derive_test_key("a").public_key, None)

@@ -1,0 +1,15 @@
+"""A clinic with rules of its own, in a study with an institute."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from study_coalitions import StudyHarness, run_study_harness
+
+
+@pytest.fixture
+def here() -> Iterator[StudyHarness]:
+    with run_study_harness() as running:
+        yield running

@@ -1,0 +1,208 @@
+"""The advice of commands: it is true, and its commands work when typed."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from comity.gossip.transport import Peer
+from comity.node.cli.terminal.invocation import add_command_options
+from comity.node.client.local_node import LocalNode, find_latest_local_node
+from comity.node.coalition.cards import read_card, write_card
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.local_node.project_rules import apply_project_policy
+from comity.node.messages.commands import (
+    COMMANDS_NEEDING_COALITION,
+    COMMANDS_NEEDING_HOME,
+    READ_ONLY_COMMANDS,
+    add_coalition_option,
+)
+from comity.node.views import connectivity
+from command_line import get_root_command, run_comity
+from in_process_nodes import create_short_temp_dir
+from study_coalitions import (
+    HOME_POLICY,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    STUDY_POLICY,
+    StudyHarness,
+    StudyMember,
+    wait_until_truthy,
+)
+
+
+@pytest.mark.parametrize(
+    ("text", "completed"),
+    [
+        ("  comity audit --class x", "  comity audit --coalition 'a b' --class x"),
+        ("see `comity coalition show`.", "see `comity coalition show --coalition 'a b'`."),
+        (
+            "comity lineage show x; comity usage",
+            "comity lineage show --coalition 'a b' x; comity usage --coalition 'a b'",
+        ),
+        ("comity credential issue --kind person --coalition c", ""),
+        # It would revoke in one coalition only.
+        ("comity credential revoke ID", ""),
+        ("/srv/comity audit, comity audit_log", ""),
+    ],
+)
+def test_commands_in_a_text_get_the_coalition(text: str, completed: str) -> None:
+    assert add_coalition_option(text, "a b") == (completed or text)
+
+
+def test_the_listed_commands_have_the_options() -> None:
+    for name in COMMANDS_NEEDING_COALITION | READ_ONLY_COMMANDS | COMMANDS_NEEDING_HOME:
+        command = get_root_command()
+        for word in name.split():
+            command = command.commands[word]
+        assert {"home", "coalition"} <= {each.name for each in command.params}, name
+
+
+@pytest.mark.slow
+def test_printed_commands_work_in_a_home_with_several_coalitions(here: StudyHarness) -> None:
+    north = here.member(NORTH)
+    here.create_coalition("home", [north], HOME_POLICY)
+    here.create_coalition("study", [north], STUDY_POLICY)
+    (credential,) = north.comity("credential", "list", "--coalition", "study")
+    north.comity("credential", "revoke", credential["credential"], "--coalition", "study")
+    (line,) = (
+        each for each in north.run_for_output("node", "doctor").splitlines() if "credential issue" in each
+    )
+    north.run_for_output(
+        *shlex.split(line.replace("SUBJECT", "automation/x").replace("CLASS", "officer"))[1:]
+    )
+    assert "== study ==" in north.run_for_output("coalition", "show")
+    file = north.comity("coalition", "list")[1]["file"]
+    assert "comity policy publish --coalition study POLICY" in north.run_for_output("coalition", "join", file)
+
+
+def three(here: StudyHarness, **addresses: str) -> list[StudyMember]:
+    """Found a coalition of three, with the given addresses in the cards. No node runs yet."""
+    members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
+    for member, name in zip(members, ("north", "south", "institute"), strict=True):
+        card = member.home / "card.toml"
+        write_card(card, replace(read_card(card), addresses=tuple(addresses.get(name, "").split())))
+    site = here.write_policy_files("study", STUDY_POLICY)
+    cards = [word for each in members for word in ("--card", each.home / "card.toml")]
+    rules = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+    members[0].comity("coalition", "new", "--name", "study", *cards, *rules, "--out", site / "c.toml")
+    for verb, some in (("sign", members[1:]), ("join", members)):
+        for member in some:
+            member.comity("coalition", verb, site / "c.toml")
+    return members
+
+
+def says_everywhere(member: StudyMember, words: str) -> None:
+    for command, status in ((("node", "status"), 0), (("node", "doctor"), 1), (("why", "released"), 0)):
+        said = member.run_for_output(*command, status=status)
+        assert "No decisions can be made" in said
+        assert words in said
+
+
+@pytest.mark.slow
+def test_members_that_cannot_meet_are_named(here: StudyHarness) -> None:
+    north, south, institute = three(here)
+    here.start(north)
+    says_everywhere(north, f"{INSTITUTE}, {NORTH}, and {SOUTH} can't reach each other")
+    # In memory they do meet, as with addresses that only they know.
+    here.start(south)
+    here.start(institute)
+    wait_until_truthy(lambda: north.reader().get_status()["quorum_reachable"])
+    assert north.reader().get_status()["meeting"] == []
+
+
+@pytest.mark.slow
+def test_connected_members_that_cannot_vote_are_no_quorum(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both partners have an address, so only their answers show that they do not meet."""
+    monkeypatch.setattr(connectivity, "CATCHING_UP_S", -1)
+    north, south, institute = members = three(
+        here, south="/dns/s.example/tcp/1", institute="/dns/i.example/tcp/1"
+    )
+    cards = [read_card(each.home / "card.toml") for each in (south, institute)]
+    network = here.network(read_coalition_file(north.home / "coalition.toml").coalition)
+    network.disconnect_pair(*(Peer(card.node, card.transport_key) for card in cards))
+    for member in members:
+        here.start(member)
+    wait_until_truthy(lambda: north.reader().get_status()["reachable"] == 3)
+    north.comity(
+        "credential", "issue", "--kind", "automation", "--node-key", "--subject", "a/b", "--class", "officer"
+    )
+    north.step("released", wait_s=0)
+    wait_until_truthy(lambda: not north.reader().get_status()["quorum_reachable"])
+    says_everywhere(north, f"{INSTITUTE} and {SOUTH} did not vote")
+    assert "no action needed" not in north.run_for_output("why", "released")
+
+
+@pytest.mark.slow
+def test_a_signature_that_never_left_can_be_taken_back(here: StudyHarness) -> None:
+    north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
+    here.create_coalition("study", members, STUDY_POLICY)
+    first, second = here.place / "first.toml", here.place / "second.toml"
+    north.comity(
+        "policy", "publish", here.write_policy_files("x", HOME_POLICY) / "policy.toml", "--out", first
+    )
+    north.comity("coalition", "sign", read_coalition_file(first).draft.id.hex()[:16], "--undo", "--yes")
+    assert not first.exists()
+    for drafter, file in ((north, first), (institute, second)):
+        drafter.comity(
+            "policy", "publish", here.write_policy_files("x", HOME_POLICY) / "policy.toml", "--out", file
+        )
+    south.comity("coalition", "sign", first)
+    words = shlex.split(
+        south.run_for_output("coalition", "sign", second, status=2).rpartition("withdraw it with: comity ")[2]
+    )
+    assert "only if no signed copy" in run_comity(*words, status=2).errors
+    run_comity(*words, "--yes")
+    assert not first.exists()
+    south.comity("coalition", "sign", second)
+    south.comity("coalition", "propose", second)
+    assert "Can't withdraw your signature" in south.run_for_output(
+        "coalition", "sign", second, "--undo", "--yes", status=2
+    )
+    assert second.exists()
+
+
+@pytest.mark.slow
+def test_two_organizations_get_two_addresses_and_admitting_warns(monkeypatch: pytest.MonkeyPatch) -> None:
+    with create_short_temp_dir() as place:
+        monkeypatch.chdir(place)
+        for name in (NORTH, SOUTH):
+            run_comity("init", name, "--home", name)
+        assert (
+            read_card(place / NORTH / "card.toml").addresses
+            != read_card(place / SOUTH / "card.toml").addresses
+        )
+        said = run_comity("coalition", "admit", place / SOUTH / "card.toml", "--home", NORTH, "--json")
+        assert (
+            "warning: This is your organization's single-member coalition. Any partner you admit"
+            in said.errors
+        )
+
+
+def test_commands_that_read_find_the_local_node_of_this_project_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    with create_short_temp_dir() as place:
+        monkeypatch.setenv("HOME", str(place))
+        monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))
+        project, other = place / "project", place / "other"
+        (project / "below").mkdir(parents=True)
+        other.mkdir()
+        node = LocalNode(project.resolve(), ruled=False)
+        node.state_dir.mkdir(parents=True)
+        (node.state_dir / ".comity-local").write_bytes(os.fsencode(node.project))
+        apply_project_policy(node)
+        assert [find_latest_local_node(Path(each)) for each in (project / "below", other, place)] == [
+            node,
+            None,
+            None,
+        ]
+        monkeypatch.chdir(project)
+        assert "local.test" in run_comity("coalition", "show").output
+        assert add_command_options("comity approve ID") == f"comity approve --home {node.home} ID"
+        assert "is not a node directory" in run_comity("coalition", "leave", status=2).errors

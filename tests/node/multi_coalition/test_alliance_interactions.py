@@ -1,0 +1,263 @@
+"""Recognition beside the clock, pruning, restores, previews and changes of members."""
+
+from __future__ import annotations
+
+import pytest
+
+from agents import CredentialHolder
+from alliances import (
+    REGION_POLICY,
+    SMALL_GROUP_RULE,
+    VOUCHER_RULE,
+    Alliance,
+    Region,
+    build_recognition_entry,
+    find_missing_voucher_causes,
+    publish_cross_transition,
+    set_up_carried_asset,
+)
+from comity.node import voucher_collector
+from comity.node.client import NodeError, ReleaseRequest
+from comity.node.client.step_schemas import VerificationRequest
+from comity.node.clock import HOUR_S, SystemClock
+from command_line import run_comity
+from in_process_nodes import BackdatedStartClock
+from study_coalitions import back_up_node, build_policy_toml, prune_decisions, restore_node, wait_until_truthy
+
+pytestmark = pytest.mark.slow_file
+
+
+@pytest.fixture
+def after_hours(monkeypatch):
+    """Sets the clocks of all nodes ahead."""
+    monkeypatch.setattr(voucher_collector, "FULL_ROUND_INTERVAL_S", 0.0)
+    monkeypatch.setattr(BackdatedStartClock, "now", lambda self: int(self.get_precise_time()))
+    return lambda hours: monkeypatch.setattr(
+        BackdatedStartClock,
+        "get_precise_time",
+        lambda self: SystemClock.get_precise_time(self) + hours * HOUR_S,
+    )
+
+
+def test_a_pruned_carrier_renews_in_time_and_its_voucher_ends_without_a_quorum(after_hours, here):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, clinic = alliance.institute, north.members[1]
+    for _ in range(3):
+        north.pool_released_data()
+    prune_decisions(here, north.carrier)
+    after_hours(13)
+    wait_until_truthy(lambda: len(institute.list_records("alliance", "voucher")) == 2)
+    clinic.stop()
+    after_hours(25)
+    institute.make("pooled", *alliance.inputs)
+    after_hours(38)
+    wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
+    here.start(clinic)
+    assert institute.step("pooled", *alliance.inputs).outcome == "execute"
+
+
+@pytest.mark.parametrize("source", ["secret_pool", "north1.example/secret_released"])
+def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_backup(here, source):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, file = alliance.institute, back_up_node(north.carrier)
+    north.pool_released_data()
+    north.carrier.make("regional", source)
+    institute.make("pooled", *alliance.inputs)
+    restore_node(here, north.carrier, file)
+    for name, count in (("north", 5), ("alliance", 2)):
+        wait_until_truthy(
+            lambda name=name, count=count: len(north.carrier.list_records(name, "actuation")) >= count
+        )
+    wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
+    assert "crossing_lost" in wait_until_truthy(
+        lambda: find_missing_voucher_causes(north.carrier, "pooled", "regional")
+    )
+    said = north.carrier.run_for_output("why", "regional", status=None)
+    assert ("no valid voucher" in said, "[crossing_lost]" in said) == (True, True), said
+    assert not institute.get_latest_version("pooled")["marks"]
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
+    wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
+    assert "data that north0.example imported from another coalition" in institute.run_for_output(
+        "why", *alliance.inputs, status=None
+    )
+
+
+def test_a_result_goes_down_into_a_region_and_comes_back(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, carrier = alliance.institute, north.carrier
+    institute.make("pooled", *alliance.inputs)
+    entry = build_recognition_entry(here, institute, "alliance", 'pooled = "regional", location = "place"')
+    here.change_policy("north", north.members, REGION_POLICY + entry, SMALL_GROUP_RULE)
+    region = carrier.reader("north").get_status()["coalition"]
+    north.publish_cross_transitions(region, "*/**")
+    publish_cross_transition(institute, "alliance", region, "*/**")
+    wait_until_truthy(lambda: carrier.reader("alliance").list_transitions())
+    carrier.make("secret_released", f"{institute.name}/pooled")
+    north.members[1].make("secret_pool", f"{carrier.name}/secret_released")
+    back = ("regional", "north1.example/secret_pool")
+    wait_until_truthy(lambda: "owner_not_agreed" in find_missing_voucher_causes(carrier, *back))
+    agreed = publish_cross_transition(institute, "alliance", alliance.id)
+    wait_until_truthy(lambda: carrier.step(*back).outcome == "execute")
+    carrier.make(*back)
+    institute.comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
+
+
+def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    north.carrier.comity("preview", "start", "pr-1", "--class", "data-steward")
+    north.carrier.make("regional", "secret_pool", credential="preview/pr-1")
+    north.carrier.comity("preview", "end", "pr-1")
+    newcomer, file = here.member("newcomer.example"), here.place / "admit.toml"
+    alliance.institute.comity("coalition", "admit", newcomer.home / "card.toml", "--out", file)
+    here.join(file, [*alliance.members, newcomer])
+    newcomer.make("pooled", *alliance.inputs)
+    file = here.place / "dismiss.toml"
+    north.carrier.comity("coalition", "dismiss", "north1.example", "--out", file, "--coalition", "north")
+    north.members[1].comity("coalition", "sign", file)
+    north.carrier.comity("coalition", "join", file)
+    wait_until_truthy(lambda: find_missing_voucher_causes(newcomer, "pooled", *alliance.inputs))
+
+
+@pytest.mark.quick
+def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(after_hours, here):
+    north, alliance, (agreed,) = set_up_carried_asset(here)
+    carrier = north.carrier
+    for _ in range(2):
+        north.pool_released_data()
+        carrier.make("regional", "secret_pool")
+    assert "no valid voucher" not in carrier.run_for_output("why", "regional")
+    alliance.institute.stop()
+    north.members[1].comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: len(carrier.list_records("alliance", "revocation")) == 3)
+    assert "[owner_not_agreed]" in carrier.run_for_output("why", "regional")
+    prune_decisions(here, carrier)
+    listed = ("credential", "revocations", "--coalition", "alliance")
+    assert carrier.run_for_output(*listed).count("not yet effective") == 3
+    after_hours(25)
+    assert carrier.run_for_output(*listed).count("the voucher has expired") == 3
+
+
+def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
+    north, alliance, (agreed,) = set_up_carried_asset(here)
+    north.carrier.comity("key", "renew")
+    here.restart(north.carrier)
+    alliance.institute.make("pooled", *alliance.inputs)
+    north.members[1].comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
+
+
+def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_result_on(here):
+    north, south = Region.create(here, "north", 2), Region.create(here, "south", 2)
+    alliance, carrier, ministry = (
+        Alliance.create(here, north, south),
+        north.carrier,
+        here.member("ministry.example"),
+    )
+    here.create_coalition("home", [carrier], build_policy_toml({"*/**": "pooled"}))
+    text = build_policy_toml(
+        {"*/national": "pooled"}, more=build_recognition_entry(here, carrier, "alliance")
+    )
+    nation = here.create_coalition("nation", [carrier, ministry], text, VOUCHER_RULE)
+    publish_cross_transition(south.carrier, "alliance", nation, "*/national")
+    for region in (north, south):
+        region.pool_released_data()
+        region.publish_cross_transitions(alliance.id)
+        region.publish_cross_transitions(nation, "*/national")
+        region.carrier.make("regional", "secret_pool")
+    carrier.make("pooled", *alliance.inputs)
+    assert len(carrier.get_latest_version("pooled", "alliance")["vouched"]) == 2
+    wait_until_truthy(
+        lambda: carrier.bridge.explain(carrier.build_step_request("national", "pooled")).outcome == "execute"
+    )
+    copy = ReleaseRequest(carrier.make("national", "pooled").actuation, ministry.name)
+    assert carrier.bridge.check_release(copy).allowed
+
+    CredentialHolder.create(carrier, "agent").issue_credential("--read", "*/regional", "--coalition", "north")
+    in_north = b"".join(each.to_bytes() for each in carrier.list_records("north"))
+    assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
+    assert not any(b"north1" in each.to_bytes() for each in carrier.list_records("nation"))
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
+    wait_until_truthy(lambda: carrier.get_latest_version("national", "nation")["marks"])
+    wait_until_truthy(lambda: carrier.list_records("alliance", "revocation"))
+    with pytest.raises(NodeError, match=r"north0\.example/regional has no valid voucher from north"):
+        carrier.step("national", "pooled")
+    wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)
+
+
+def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
+    north = Region.create(here, "north")
+    release = '[[releases]]\ndata_class = "regional"\nrecipients = ["institute.example"]\n'
+    here.change_policy("north", north.members, REGION_POLICY + release)
+    alliance = Alliance.create(here, north)
+    north.pool_released_data()
+    with pytest.raises(
+        NodeError, match=r"north1\.example, which has not .* Consent is also missing from north2\.example"
+    ):
+        north.carrier.step("regional", "secret_pool")
+    agreed = north.publish_cross_transitions(alliance.id)
+    copy = ReleaseRequest(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
+    for owner in north.members[1:]:
+        assert not north.carrier.bridge.check_release(copy).allowed
+        rows = north.carrier.comity("release", "list", "--coalition", "north")
+        waiting = [(each["asset"], each["to"]) for each in rows if owner.name in each["who"]]
+        assert waiting == [(*alliance.inputs, "institute.example")]
+        owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
+    wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).allowed)
+    north.members[1].comity("transition", "withdraw", agreed[0])
+    (cause,) = wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).causes)
+    assert (cause.code, cause.parameters["owner"]) == ("copy_not_agreed", "north1.example")
+
+
+def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_region(here):
+    north = Region.create(here, "north", 2)
+    each = (
+        '[[releases]]\ndata_class = "{}"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
+    )
+    free = '[[releases]]\ndata_class = "released"\nrecipients = ["*"]\n'
+    here.change_policy("north", north.members, REGION_POLICY + each.format("regional") + free)
+    alliance, carrier = Alliance.create(here, north), north.carrier
+    north.pool_released_data()
+    (agreed,) = north.publish_cross_transitions(alliance.id)
+
+    def copy_of(*step):
+        return ReleaseRequest(carrier.make(*step).actuation, "institute.example", copying=True)
+
+    assert not carrier.bridge.check_release(copy_of("regional", "secret_pool")).allowed
+    assert not carrier.bridge.check_release(copy_of("notes", "regional")).allowed
+
+    rules = each.format("pooled") + free.replace('"released"', '"notes"')
+    here.change_policy("alliance", alliance.members, alliance.text + rules, VOUCHER_RULE)
+    north.members[1].comity("release", "approve", *alliance.inputs, "--to", "*")
+    copy = copy_of("regional", "secret_pool")
+    wait_until_truthy(lambda: len(carrier.bridge.check_release(copy).causes) == 2)
+    north.members[1].comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: len(carrier.bridge.check_release(copy).causes) == 3)
+    for name, left in (("north", 1), ("alliance", 0)):
+        run_comity("key", "new", key := here.place / f"officer-{name}")
+        who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
+        may = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", name)
+        credential = carrier.comity("credential", "issue", *who, *may)["record"]
+        said = carrier.run_for_output(
+            "release", "approve", "regional", "--key", key, "--credential", credential, "--yes"
+        )
+        assert (said.count("--coalition"), said.count("--coalition alliance")) == (left, left), said
+    north.publish_cross_transitions(alliance.id, "*/**")
+    assert carrier.bridge.check_release(copy).allowed
+    assert "operator/north" in carrier.run_for_output("uses", "regional", "--coalition", "alliance")
+    assert carrier.bridge.check_release(copy_of("notes", "regional")).allowed
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_after_an_owner_has_withdrawn_a_result_goes_only_to_those_who_have_its_input(here, is_copied):
+    north, alliance, (agreed,) = set_up_carried_asset(here)
+    carrier, to = north.carrier, alliance.institute.name
+    copy = ReleaseRequest(
+        carrier.get_latest_version("regional", "alliance")["actuation"], to, copying=is_copied
+    )
+    carrier.make("pooled", "regional")
+    result = ReleaseRequest(carrier.make("notes", "pooled").actuation, to)
+    assert all(carrier.bridge.check_release(each).allowed for each in (copy, result))
+    north.members[1].comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)
+    assert carrier.bridge.check_release(result).allowed == is_copied

@@ -1,0 +1,254 @@
+"""Recognition between whole nodes: vouchers are collected, shown, renewed and withdrawn."""
+
+from __future__ import annotations
+
+import csv
+import json
+
+import pytest
+
+from alliances import (
+    ALLIANCE_ASSET_CLASSES,
+    REGION_POLICY,
+    SMALL_GROUP_RULE,
+    VOUCHER_RULE,
+    Alliance,
+    Region,
+    build_recognition_entry,
+    describe_causes,
+    find_missing_voucher_causes,
+    publish_cross_transition,
+    run_libp2p_studies,
+    set_up_carried_asset,
+)
+from comity.node.client import NodeError
+from comity.node.client.step_schemas import VerificationRequest
+from comity.protocol.decision_inputs.vouchers import VOUCHED
+from comity.protocol.serialization.body_decoding import decode_body
+from command_line import run_comity
+from study_coalitions import BASE, back_up_node, build_policy_toml, restore_node, wait_until_truthy
+
+pytestmark = pytest.mark.slow_file
+
+
+def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
+    """Each node is a process."""
+    with run_libp2p_studies() as here:
+        north, south = Region.create(here, "north", 2), Region.create(here, "south")
+        alliance = Alliance.create(here, north, south, later=True)
+        institute = alliance.institute
+        for region in (north, south):
+            region.pool_released_data()
+            region.publish_cross_transitions(alliance.id)
+            region.carrier.make("regional", "secret_pool")
+        institute.make("pooled", *alliance.inputs)
+
+        bundle, roots = tmp_path / "pooled.bundle", tmp_path / "roots.toml"
+        institute.comity("lineage", "export", "pooled", "--out", bundle)
+        institute.comity("coalition", "roots", "--out", roots)
+        said = run_comity("verify", bundle, "--roots", roots, "--json", status=0).json
+        assert (said["level"], said["crossed_into"]) == ("re-judged", [])
+        assert [(each["name"], each["signers"]) for each in said["vouched"]] == [
+            (region.name, [each.name for each in region.members]) for region in (north, south)
+        ]
+        assert b"secret" not in bundle.read_bytes()
+        assert not any(b"secret_" in file.read_bytes() for file in institute.home.rglob("*.sqlite*"))
+
+        south.members[2].reader().publish_verification(VerificationRequest("secret_released", "failed"))
+        wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
+        said = wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
+        assert "south0.example/regional has no valid voucher from south" in said["voucher_missing"]
+
+
+def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, sentence = alliance.institute, "signed by 2 of 2 members: north0.example, north1.example"
+    institute.make("pooled", *alliance.inputs)
+    state = institute.get_latest_version("pooled")["governance"]
+    assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
+    assert [each.partition(".")[0] for each in state["owners"]] == ["institute", "north", "north0"]
+    assert sentence in institute.run_for_output("why", "pooled")
+    shown = institute.run_for_output("lineage", "show", "pooled")
+    assert (shown.count(sentence), "derived from internal data" in shown) == (2, False)
+    assert "fingerprint (confirm it" in institute.run_for_output("coalition", "show", "--full")
+    report, roots = tmp_path / "report", tmp_path / "roots.toml"
+    institute.comity("audit", "--out", report)
+    institute.comity("coalition", "roots", "--out", roots)
+    run_comity("verify", report, "--roots", roots, status=0)
+    rows = csv.DictReader((report / "decisions.csv").read_text(encoding="utf-8-sig").splitlines())
+    assert {
+        row["asset"]: row["vouched_by"].rpartition(": ")[2] for row in rows if row["decision"]
+    } == dict.fromkeys((*alliance.inputs, "institute.example/pooled"), "north0.example north1.example")
+    observations = north.members[1].list_records("north", "observation")
+    words = [record.header for record in observations if decode_body(record).claim == VOUCHED]
+    assert {word.outcome for word in words if word.member == "north1.example"} == {"observed"}
+    north.members[1].comity("audit", "--out", tmp_path / "of-the-region")
+    for member, is_told in zip(north.members, (False, True), strict=True):
+        said = member.run_for_output(
+            "uses", "north1.example/secret_released", "--made", "--coalition", "north"
+        )
+        assert ("transferring data to other coalitions" in said) == is_told
+
+
+def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(here):
+    north, _, _ = set_up_carried_asset(here, 3)
+    north.carrier.make("secret_pool", "north1.example/secret_released")
+    north.members[2].stop()
+    wait_until_truthy(lambda: north.carrier.reader("north").get_status()["reachable"] == 2)
+    form = north.carrier.build_step_request("regional", "secret_pool", wait_s=0.3)
+    said = wait_until_truthy(
+        lambda: describe_causes(north.carrier.bridge.submit_step(form)).get("voucher_votes_missing")
+    )
+    assert said.endswith("3 members of north, and the following have not signed: north2.example (silent)")
+    here.start(north.members[2])
+    wait_until_truthy(lambda: north.carrier.bridge.submit_step(form).outcome == "execute")
+
+
+def test_an_owner_ends_its_agreement_and_gives_it_again(here):
+    north, alliance, (agreed,) = set_up_carried_asset(here)
+    north.members[1].comity("transition", "withdraw", agreed)
+    wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
+    assert (
+        "north1.example has not consented"
+        in find_missing_voucher_causes(north.carrier, "pooled", *alliance.inputs)["owner_not_agreed"]
+    )
+    with pytest.raises(NodeError, match="has not consented"):
+        north.carrier.step("regional", "secret_pool")
+    publish_cross_transition(north.members[1], "north", alliance.id, "*/**")
+    assert alliance.institute.step("pooled", *alliance.inputs).outcome == "execute"
+
+
+def test_vouchers_outlive_a_restart_a_restore_and_a_change_of_the_region(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, file = alliance.institute, back_up_node(north.carrier)
+    here.restart(institute)
+    north.carrier.stop()
+    here.start(north.carrier)
+    restore_node(here, north.carrier, file)
+    north.carrier.comity("node", "restore", "--confirm")
+    here.wait_until_connected(north.carrier, "north")
+    here.change_policy(
+        "north",
+        north.members,
+        build_policy_toml({"*/secret_released": "released", "*/secret_pool": "regional"}),
+    )
+    wait_until_truthy(lambda: len(institute.list_records("alliance", "voucher")) == 2)
+    here.wait_until_connected(institute, "alliance")
+    institute.make("pooled", *alliance.inputs)
+    assert [each["epoch"] for each in institute.get_latest_version("pooled")["vouched"]] == [1]
+
+
+@pytest.mark.quick
+def test_members_end_a_recognition_by_a_change(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    site = here.write_policy_files("alliance", build_policy_toml(ALLIANCE_ASSET_CLASSES), VOUCHER_RULE)
+    said = alliance.institute.run_for_output(
+        "policy", "publish", site / "policy.toml", "--out", site / "next.toml"
+    )
+    assert "- recognition" in said
+    north.carrier.comity("coalition", "sign", site / "next.toml")
+    for member in alliance.members:
+        member.comity("coalition", "join", site / "next.toml")
+    form = alliance.institute.build_step_request("pooled", *alliance.inputs)
+    assert "input_not_vouched" in describe_causes(alliance.institute.bridge.explain(form))
+
+
+@pytest.mark.quick
+def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(here):
+    north = Region.create(here, "north", 2)
+    alliance = Alliance.create(here, north)
+    north.pool_released_data()
+    north.publish_cross_transitions(alliance.id)
+    assert (
+        north.carrier.bridge.explain(north.carrier.build_step_request("regional", "secret_pool")).outcome
+        == "execute"
+    )
+    assert alliance.institute.list_records("alliance", "voucher", "recognised_epoch") == []
+    entry = build_recognition_entry(here, north.carrier, "north", 'other = "pooled"')
+    here.change_policy(
+        "alliance", alliance.members, build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entry), VOUCHER_RULE
+    )
+    said = describe_causes(north.carrier.step("regional", "secret_pool"))["class_untranslated"]
+    assert said.endswith("no mapping for these classes from north: place, regional")
+
+
+def test_sealed_data_cross_only_into_a_coalition_that_seals_them(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    here.change_policy("north", north.members, f'sealed = ["regional"]\n{REGION_POLICY}', SMALL_GROUP_RULE)
+    form = north.carrier.build_step_request("regional", "secret_pool")
+    with pytest.raises(NodeError, match="is sealed in north, but the policy of alliance does not seal it"):
+        north.carrier.bridge.submit_step(form)
+    here.change_policy("alliance", alliance.members, f'sealed = ["pooled"]\n{alliance.text}', VOUCHER_RULE)
+    assert north.carrier.bridge.explain(form).outcome == "execute"
+
+
+def test_rules_above_judge_the_translated_classes_of_columns(here):
+    no_places = (
+        '@id("places") @mode("restrict") @reason("place") forbid(principal, action == Action::"include",'
+        ' resource is Column) when { resource.column_class == "location" };'
+    )
+    north, _, _ = set_up_carried_asset(here, rules=VOUCHER_RULE + no_places)
+    north.carrier.make("regional", "secret_pool", columns=["secret_ward", "age"])
+    assert north.carrier.get_latest_version("regional", "north")["columns"] == ["age"]
+
+
+@pytest.mark.quick
+def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
+    north, alliance, _ = set_up_carried_asset(here)
+    institute, ministry = alliance.institute, here.member("ministry.example")
+    institute.make("pooled", *alliance.inputs)
+    text = build_policy_toml(
+        {"*/national": "pooled"}, more=build_recognition_entry(here, institute, "alliance")
+    )
+    nation = here.create_coalition("nation", [institute, ministry], text, VOUCHER_RULE)
+    publish_cross_transition(north.carrier, "alliance", nation, "*/national")
+    wait_until_truthy(lambda: institute.reader("alliance").list_transitions())
+    with pytest.raises(NodeError, match="no active voucher confirms that the data's owners consent"):
+        institute.step("national", "pooled")
+    north.publish_cross_transitions(nation, "*/national")
+    wait_until_truthy(
+        lambda: (
+            institute.bridge.explain(institute.build_step_request("national", "pooled")).outcome == "execute"
+        )
+    )
+    institute.make("national", "pooled")
+    assert [each["name"] for each in institute.get_latest_version("national", "nation")["vouched"]] == [
+        "alliance"
+    ]
+    assert not any(b"north1" in each.to_bytes() for each in ministry.records("nation"))
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
+    wait_until_truthy(lambda: institute.get_latest_version("national", "nation")["marks"])
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("entry", "said"),
+    [
+        ('roots = "missing.toml"\nclasses = { a = "b" }', "missing.toml"),
+        ('roots = "policy.toml"\nclasses = { a = "b" }', "roots"),
+        (
+            'roots = "r.toml"\nclasses = { a = "B" }',
+            "a table that maps the other coalition's classes to yours",
+        ),
+        ('roots = "r.toml"\nclasses = { a = "b" }\ntier = 4', "a trust tier from 0 to 3"),
+        ('roots = "r.toml"\nclasses = { a = "b" }\nuntil = "soon"', "a date without quotes"),
+        (
+            'roots = "r.toml"\nclasses = { a = "b" }\n[[recognises]]\nroots = "r.toml"\nclasses = { a = "b" }',
+            "already",
+        ),
+    ],
+)
+def test_a_wrong_entry_is_named_with_its_line(tmp_path, entry, said):
+    digest = json.dumps("ab" * 32)
+    roots = (
+        f'name = "r"\ncoalition = {digest}\nepoch_number = 0\nepoch = {digest}\nmade = 2026-01-01T00:00:00Z\n'
+    )
+    for name, text in (
+        ("r.toml", roots),
+        ("policy.cedar", BASE),
+        ("policy.toml", build_policy_toml(ALLIANCE_ASSET_CLASSES, more=f"[[recognises]]\n{entry}\n")),
+    ):
+        (tmp_path / name).write_text(text)
+    errors = run_comity("policy", "lint", tmp_path / "policy.toml", status=2).errors
+    assert said in " ".join(errors.split())
+    assert "policy.toml:" in errors

@@ -1,0 +1,144 @@
+"""Organizations do what docs/coalitions.md, join.md and recognition.md say: real nodes, libp2p and Dagster."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from comity.node.client import NodeClient
+from example_project import read_example_definitions
+from in_process_nodes import create_short_temp_dir
+from join_walkthrough import FINGERPRINT, REGISTRY, JoinWalkthrough
+from ports import find_free_ports
+from quick_terminal import QuickTerminal
+from study_coalitions import wait_until_truthy
+from transcripts import DocumentedCommand, iter_page_steps
+
+pytestmark = pytest.mark.slow
+
+PAGE = Path(__file__).parents[3] / "docs/coalitions.md"
+SENT = re.compile(r"\b(clinic|institute|registry|ministry|coalition|second)\.toml|\bexport\.bundle")
+"""The files that the organizations send each other."""
+BEFORE = """\
+```console
+each$ comity init MEMBER --listen ADDRESS
+clinic$ comity node start
+clinic$ cp node/card.toml clinic.toml
+institute$ cp node/card.toml institute.toml
+```
+"""
+AFTERWARDS = """\
+```console
+institute$ comity intent list --coalition study
+clinic.example/partner_export
+clinic$ comity lineage export partner_export --coalition study --out export.bundle
+institute$ comity coalition roots --coalition study --out study-roots.toml
+institute$ comity verify export.bundle --roots study-roots.toml
+Level: re-judged
+clinic.example/partner_export is also derived from data outside this coalition.
+clinic$ comity lineage show partner_export --coalition study
+clinic.example/partner_export
+clinic.example/patients
+clinic$ comity invalidate patients --check row_count_wrong
+registry$ comity init registry.example
+registry$ cp node/card.toml registry.toml
+institute$ cp ../clinic/study.toml .
+institute$ comity coalition new --name registry --card node/card.toml --card registry.toml \
+    --taxonomy comity/taxonomy.toml --policy study.toml --out second.toml
+registry$ comity coalition sign second.toml
+registry$ comity coalition join second.toml
+registry$ comity node start
+institute$ comity coalition join second.toml
+institute$ comity node status --coalition registry --until all
+institute$ comity coalition list
+institute.example
+registry
+study
+clinic$ comity transition publish --coalition study --type cross --to SECOND --asset institute.example/partner_export
+institute$ comity coalition leave --coalition registry --immediately
+has left registry.
+```
+"""
+"""The proof for outsiders, an internal version that is invalidated, and a second study."""
+
+
+MINISTRY = """\
+```console
+ministry$ comity init ministry.example
+ministry$ cp node/card.toml ministry.toml
+```
+"""
+
+
+def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
+    fingerprint = ""
+    for step in iter_page_steps(text):
+        if not isinstance(step, DocumentedCommand):
+            (who["clinic"].folder / step.name).write_text(step.text)
+            continue
+        for name in ("clinic", "institute") if step.who == "each" else (step.who,):
+            if step.command == "comity node start --detach" and who[name].nodes:
+                continue
+            command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
+            command = command.replace("MEMBER", f"{name}.example")
+            command = command.replace("ADDRESS", f"127.0.0.1:{find_free_ports(1)[0]}")
+            for word, member, wanted in (
+                ("SECOND", "registry", "registry"),
+                ("ALLIANCE", "clinic", "alliance"),
+            ):
+                if word in command:
+                    rows = json.loads(who[member].type("comity coalition list --json"))
+                    (found,) = [row["coalition"] for row in rows if row["name"] == wanted]
+                    command = command.replace(word, found)
+            said = who[name].type(command)
+            step.require_shown(said)
+            if "coalition sign" in command:
+                (fingerprint,) = FINGERPRINT.findall(said)
+
+
+def test_organizations_do_what_the_pages_say() -> None:
+    with create_short_temp_dir() as place, ExitStack() as stack:
+        for name in ("clinic", "institute", "registry", "ministry", "mail", "dagster"):
+            (place / name).mkdir()
+        who = {
+            name: stack.enter_context(
+                closing(QuickTerminal(place / name, exported=[f"export COMITY_HOME={place}/{name}/node"]))
+            )
+            for name in ("clinic", "institute", "registry", "ministry")
+        }
+        who["clinic"].type(f"export DAGSTER_HOME={place}/dagster")
+        (place / "clinic/definitions.py").write_text(read_example_definitions())
+        type_all(BEFORE + PAGE.read_text() + AFTERWARDS, who, place / "mail")
+
+        assert list(pd.read_pickle(place / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
+        reader = NodeClient.from_directory(place / "clinic/node", "reader").with_coalition("study")
+        wait_until_truthy(lambda: reader.get_lineage("partner_export")["actuations"][0]["marks"])
+        assert "--coalition NAME" in who["institute"].type("comity decision list --json", status=2)
+
+        def stored(name: str) -> bytes:
+            return b"".join(each.read_bytes() for each in (place / name / "node").glob("store*"))
+
+        assert b"partner_export" in stored("institute")
+        assert b"patients" not in stored("institute")
+        assert b"clinic.example" not in stored("registry")
+        assert b"registry.example" not in stored("clinic")
+
+        # The registry joins the first study, too, with the node that it has from `comity init`.
+        you = who["registry"]
+        you.type("comity coalition leave --coalition registry --immediately")
+        you.close()
+        (place / "mail/later").mkdir()
+        JoinWalkthrough(
+            you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later"
+        ).run_guide()
+        wait_until_truthy(lambda: REGISTRY in {row["member"] for row in reader.list_intents()})
+
+        (place / "mail/coalition.toml").unlink()
+        (place / "mail/export.bundle").unlink()
+        type_all(MINISTRY + PAGE.with_name("recognition.md").read_text(), who, place / "mail")
+        assert b"partner_export" not in stored("ministry")

@@ -1,0 +1,342 @@
+"""`comity code` with whole nodes: reviewed code runs often, and other code waits and says why."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents import CredentialHolder, create_agent, create_officer
+from comity.node.client import NodeError, OutputSpec, SourceManifest, StartRequest, StepResponse
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec, RunStatusRequest
+from comity.node.core import code_file_lists
+from comity.node.intents import submitted_records
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing import code_reviews
+from comity.node.signing.context import now
+from comity.steps.evidence.sources_for_review import find_asset_sources
+from command_line import run_comity
+from older_stores import execute_sql
+from organizations import DIGEST
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    INSTITUTE,
+    NORTH,
+    StudyHarness,
+    StudyMember,
+    build_asset_rule,
+    build_policy_toml,
+    create_clinic_and_institute,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+NEEDS = '@mode("defer") @reason("code_not_reviewed") @needs("code_review{}")'
+AT_HOME = build_asset_rule(
+    "letters",
+    NEEDS.format(""),
+    "!context.code_by_agent || context.code_reviewer_members.contains(principal.member)",
+) + build_asset_rule("released", NEEDS.format("(class=officer)"), 'context.code_reviews.contains("officer")')
+BY_OWNER = build_asset_rule(
+    "pooled", NEEDS.format(f"(member={NORTH})"), f'context.code_reviewer_members.contains("{NORTH}")'
+)
+
+
+class Checkout:
+    """A project with one asset, which imports a module."""
+
+    def __init__(self, folder: Path, asset: str) -> None:
+        self.folder, self.asset = folder, asset
+        folder.mkdir()
+        (folder / "pyproject.toml").write_text('[project]\nname = "work"\n')
+        made = f"import dagster as dg\nimport wording\n\n@dg.asset\ndef {asset}():\n    return wording.TEXT\n"
+        (folder / "assets.py").write_text(made)
+        governed = (
+            "from comity.dagster_bridge import govern\n\ndefs = govern(dg.Definitions(assets=[assets.{}]))\n"
+        )
+        (folder / "definitions.py").write_text(
+            f"import assets\nimport dagster as dg\n{governed.format(asset)}"
+        )
+        self.change("first")
+
+    def change(self, text: str) -> None:
+        (self.folder / "wording.py").write_text(f"TEXT = {text!r}\n")
+
+    @property
+    def lists(self) -> list[dict[str, str]]:
+        (found,) = find_asset_sources(self.folder, [self.asset])
+        return found.file_lists
+
+    def run(self, member: StudyMember, **changes: Any) -> StepResponse:
+        """The answer to a step with this code, once the members have voted."""
+        sources = SourceManifest(self.lists, {self.asset: list(range(len(self.lists)))})
+        intent = member.step(self.asset, sources=sources, wait_s=0.0, **changes).intent
+        return wait_until_truthy(
+            lambda: (said := member.bridge.get_step(intent)).causes + said.outputs and said
+        )
+
+    def sign(self, holder: CredentialHolder, verb: str, *words: object, status: int = 0) -> Any:
+        whose = ("--key", holder.key, "--credential", holder.credential, "--yes")
+        return holder.member.comity("code", verb, *words, "--checkout", self.folder, *whose, status=status)
+
+    def refusal(self, holder: CredentialHolder, *words: object) -> str:
+        return self.sign(holder, "review", *words, status=2)["error"]["message"]
+
+
+def withdraw(holder: CredentialHolder, record: str, status: int = 0) -> Any:
+    whose = ("--key", holder.key, "--credential", holder.credential)
+    return holder.member.comity("code", "withdraw", record[:12], *whose, status=status)
+
+
+def permitted(member: StudyMember, waiting: StepResponse) -> StepResponse:
+    said = member.bridge.get_step(waiting.intent, 20.0)
+    assert said.outcome == "execute", said
+    return said
+
+
+def wanted(answer: StepResponse) -> str:
+    assert answer.outcome == "defer", answer
+    return " ".join(need.message for need in answer.needs)
+
+
+def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north = here.member(NORTH)
+    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), AT_HOME)
+    work, coder = Checkout(here.place / "work", "letters"), create_agent(north, "--asset", "**")
+    first = work.run(north)
+    assert "(letters: this node has no review on record); no one has a credential" in wanted(first)
+    ann, bo = create_officer(north), create_officer(north)
+    work.sign(coder, "author", "letters")
+    work.sign(bo, "author", "letters")
+    assert "agents can't review" in work.refusal(coder, "letters")
+    assert "is an author of this code" in work.refusal(bo, "letters")
+    assert "does not cover" in work.refusal(
+        CredentialHolder.create(north, "person").issue_credential("--action", "approve", "--asset", "x"), "*"
+    )
+    assert f"{ann.name} can review it with `comity code review {NORTH}/letters --key" in wanted(
+        work.run(north)
+    )
+    assert bo.name not in north.run_for_output("waiting")
+    work.sign(ann, "review", first.intent[:16])
+    north.record_outputs(permitted(north, first))
+    (here.place / "work/unrelated.py").write_text("X = 1\n")
+    second = work.run(north)
+    north.record_outputs(second)
+    assert f"reviewed by spiffe://{NORTH}/{ann.name}" in north.run_for_output(
+        "decision", "show", second.intent, "--working"
+    )
+    (shown,) = north.comity("code", "show", second.intent)
+    assert (len(shown["authors"]), shown["by_agent"], "wording.py" in shown["files"]) == (2, True, True)
+
+    work.change("second")
+    changed = work.run(north)
+    assert changed.needs[0].parameters["changed"] == "wording.py"
+    for text in (
+        wanted(changed),
+        north.run_for_output("waiting"),
+        north.run_for_output("why", "letters", status=None),
+    ):
+        assert f"since the review by spiffe://{NORTH}/{ann.name} at " in text
+        assert ": changed wording.py)" in text
+    an_output_is_left_out(north, work, ann)
+    work.change("third")
+    (note,) = work.sign(ann, "review", "letters")["notes"]
+    assert f"{changed.intent[:16]} has a different code digest" in note
+    assert "changed wording.py" in note
+    work.change("second")
+    (review,) = work.sign(ann, "review", "*")["statements"]
+    permitted(north, changed)
+    backup = here.place / "backup"
+    north.comity("node", "backup", backup)
+    assert "signed with this key" in withdraw(bo, review["record"], 2)["error"]["message"]
+    withdraw(ann, review["record"])
+    with pytest.raises(NodeError, match="invalidates the permit"):
+        north.bridge.start_output(StartRequest(changed.intent, "letters"))
+    assert "it was withdrawn" in wait_until_truthy(lambda: (said := work.run(north)).needs and wanted(said))
+
+    a_held_run_goes_on(north, work, ann)
+    an_author_withdraws(north, work, coder, bo)
+    a_preview_waits(north, work, ann)
+    after_a_restore(here, north, work, backup)
+    monkeypatch.setattr(code_reviews, "DAY_S", 0)
+    work.change("fourth")
+    (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
+    assert "is not valid: it expired" in wanted(work.run(north))
+    monkeypatch.setattr(code_file_lists, "SOURCES_STORED_MAX", 4)
+    after_pruning(north, work, review, ended)
+
+
+def a_held_run_goes_on(north, work, ann) -> None:
+    work.change("held")
+    sources = SourceManifest(work.lists, {"shop/letters": list(range(len(work.lists)))})
+    steps = [LaunchStepSpec("letters", [OutputSpec("shop/letters")])]
+    north.bridge.submit_launch(
+        LaunchRequest("dagster", "held", "job", DIGEST, steps, purpose="study", holds=True, sources=sources)
+    )
+    wait_until_truthy(
+        lambda: north.bridge.get_run_statuses(RunStatusRequest(["held"]))[0].steps["letters"].needs
+    )
+    work.sign(ann, "review", "shop/*")
+    wait_until_truthy(
+        lambda: north.bridge.get_run_statuses(RunStatusRequest(["held"]))[0].standing == "decided"
+    )
+    work.change("second")
+
+
+def an_output_is_left_out(north, work, ann) -> None:
+    def left_out(asset: str) -> list[Any]:
+        sources = SourceManifest(work.lists, {asset: list(range(len(work.lists)))})
+        assert north.step([OutputSpec("beds"), OutputSpec(asset)], sources=sources).outcome == "restrict"
+        return [row for row in north.comity("waiting") if not row["intent"]]
+
+    second = int(time.time())
+    wait_until_truthy(lambda: int(time.time()) > second)
+    assert not left_out("letters"), "its open request is listed already"
+    assert ": changed wording.py)" in north.run_for_output("why", "letters", status=None).partition("\n")[0]
+    (row,) = left_out("ward/letters")
+    assert [each["asset"] for each in row["assets"]] == [f"{NORTH}/ward/letters"]
+    assert f"comity code review {NORTH}/ward/letters --key" in north.run_for_output("waiting")
+    said = north.run_for_output("why", "ward/letters", status=None)
+    assert ("is deferred" in said, ": not included (" in said, "refuse" in said) == (True, True, False)
+    work.sign(ann, "review", "ward/*")
+    assert all(row["intent"] for row in north.comity("waiting"))
+
+
+def an_author_withdraws(north, work, coder, person) -> None:
+    work.change("shared")
+    waiting = work.run(north)
+    (word,) = work.sign(coder, "author", "letters")["statements"]
+    work.sign(person, "author", "letters")
+    withdraw(coder, word["record"])
+    permitted(north, waiting)
+    work.change("second")
+
+
+def a_preview_waits(north, work, ann) -> None:
+    north.comity("preview", "start", "pr-1", "--class", "officer")
+    work.change("previewed")
+    wanted(work.run(north, credential="preview/pr-1"))
+    (note,) = work.sign(ann, "review", "letters")["notes"]
+    assert "will not apply to the request in preview/pr-1" in note
+    permitted(north, work.run(north))
+    work.change("second")
+
+
+def after_a_restore(here, north, work, backup) -> None:
+    restore_node(here, north, backup)
+    restored = now()
+    north.comity("node", "restore", "--confirm")
+    assert "it predates a restore" in wanted(work.run(north))
+    wait_until_truthy(lambda: now() > restored)
+
+
+def after_pruning(north, work, review, ended) -> None:
+    for text in ("fifth", "sixth"):
+        work.change(text)
+        assert ": changed wording.py)" in wanted(work.run(north))
+    north.stop()
+    store = NodeDirectory(north.home).store
+    with open_store(store) as opened:
+        gone = set(plan_pruning(opened, now() + 60).rows)
+        stay = {record.id.hex() for row, record in opened.iter_records() if row not in gone}
+    assert (review["record"] in stay, ended["record"] in stay) == (True, False)
+    (before,) = execute_sql(store, "SELECT count(*) FROM file_lists")
+    north.comity("node", "prune", "--older-than", 365, "--yes")
+    kept = dict(execute_sql(store, "SELECT asset, count(*) FROM sources GROUP BY asset"))
+    assert kept == {f"{NORTH}/letters": 4, f"{NORTH}/ward/letters": 1}
+    assert execute_sql(store, "SELECT count(*) FROM file_lists") < [before]
+
+
+def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, institute = create_clinic_and_institute(here, AT_HOME, BY_OWNER)
+    theirs = Checkout(here.place / "theirs", "pooled")
+    ann, local = create_officer(north, "--coalition", "study"), create_officer(institute)
+    institute.stop()
+    ours = Checkout(here.place / "ours", "pooled")
+    (early,) = ours.sign(ann, "review", f"{INSTITUTE}/pooled")["statements"]
+    here.start(institute)
+    wait_until_truthy(
+        lambda: [row for row in institute.comity("code", "list") if row["record"] == early["record"]]
+    )
+    here.wait_until_connected(institute, "study")
+    institute.record_outputs(theirs.run(institute))
+
+    theirs.change("second")
+    waiting = theirs.run(institute)
+    assert f"a code review by someone from {NORTH} (pooled: changes since" in wanted(waiting)
+    assert "this review does not qualify" in theirs.refusal(local, "pooled")
+    ours.change("second")
+    (shown,) = north.comity("code", "show", f"{INSTITUTE}/pooled", "--checkout", ours.folder)
+    assert (shown["is_awaited"], shown["changes"]["changed"]) == (True, ["wording.py"])
+    ours.sign(ann, "review", f"{INSTITUTE}/pooled")
+    permitted(institute, waiting)
+
+    # The first offer is lost.
+    with monkeypatch.context() as lossy:
+        lossy.setattr(submitted_records, "list_record_recipients", lambda *_: ())
+        ours.change("third")
+        ours.sign(ann, "review", f"{INSTITUTE}/pooled")
+    permitted(institute, ours.run(institute))
+
+    work, ci = Checkout(here.place / "work", "released"), CredentialHolder.create(north, "automation")
+    for coalition in ("study", "home"):
+        ci.issue_credential(
+            "--class", "officer", "--action", "approve", "--asset", "**", "--coalition", coalition
+        )
+    forge = ("released", "--revision", "abc1234", "--forge-author", "Augusta Byron", "--forge-reviewer")
+    assert "someone other than the authors" in work.refusal(ci, *forge, "augusta byron")
+    assert "can only report a review recorded by" in work.refusal(ci, "released")
+    signed = work.sign(ci, "review", *forge, "Bo Diddley")["statements"]
+    assert len(signed) == 2
+    assert not any(
+        b"Augusta" in each.to_bytes() or b"Diddley" in each.to_bytes()
+        for each in north.list_records("home", "observation")
+    )
+    north.record_outputs(work.run(north))
+    said = north.run_for_output("code", "show", "released", "--checkout", work.folder)
+    assert ("according to CI" in said, "reviewed by" in said) == (True, False)
+    letters = Checkout(here.place / "letters", "letters")
+    letters.sign(ci, "review", "letters", *forge[1:], "Bo Diddley")
+    assert "does not satisfy a rule that requires review by a person" in wanted(letters.run(north))
+    assert len(withdraw(ci, signed[0]["record"])["withdrawn"]) == 2
+    assert "it was withdrawn" in wanted(work.run(north))
+
+
+def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    work = Checkout(tmp_path / "work", "letters")
+    (shown,) = run_comity("code", "show", "letters", "--checkout", work.folder, "--json").json
+    assert (shown["asset"], shown["digest"]) == (
+        "letters",
+        find_asset_sources(work.folder, ["letters"])[0].digest.hex(),
+    )
+
+
+@pytest.mark.slow
+def test_only_the_review_of_code_in_use_is_a_problem_and_its_reviewer_renews_it(monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    with run_study_harness() as here:
+        north = here.member(NORTH)
+        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), AT_HOME)
+        work, ann = Checkout(here.place / "work", "letters"), create_officer(north, "--days", "300")
+        for text in ("first", "second"):
+            work.change(text)
+            work.sign(ann, "review", "letters")
+            north.record_outputs(work.run(north))
+        clock.day = 80
+        assert "the code review for" in work.run(north).warnings[0]
+        (row,) = north.comity("renew", "--check", status=1)["endings"]
+        assert "--key FILE" in north.run_for_output("renew", row["id"][:12], "--yes", status=1)
+        clock.day = 95
+        assert work.run(north).outcome == "defer"
+        north.comity("renew", "letters", "--key", ann.key, "--yes")
+        assert north.comity("renew", "--check")["endings"] == []
+        assert permitted(north, work.run(north)).warnings == []

@@ -1,0 +1,54 @@
+"""A clock that ran ahead is corrected, and no step stays held."""
+
+from __future__ import annotations
+
+import pytest
+
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    NORTH,
+    build_asset_rule,
+    create_approver,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_steps_of_the_wrong_time_run_again(monkeypatch, restarts):
+    clock = ShiftedClock(monkeypatch)
+    with run_study_harness() as here:
+        north, institute = create_clinic_and_institute(
+            here, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
+        )
+        approve = create_approver(institute, "study")
+        north.make("released")
+        waiting = institute.build_step_request("pooled", f"{NORTH}/released", wait_s=0.3)
+        old = institute.bridge.submit_step(waiting)
+        clock.second = 7_200
+        if restarts:
+            for member in (north, institute):
+                here.restart(member)
+            here.wait_until_connected(north, "study")
+        north.make("made")
+        unbegun = north.build_step_request("unbegun")
+        assert north.bridge.submit_step(unbegun).outcome == "execute"
+        approve(old.intent)
+        institute.bridge.get_step(old.intent, 2.0)
+        # In the very second of the old intent, the same step would have the same id.
+        clock.second = 2
+        wait_until_truthy(
+            lambda: all(member.reader("study").get_status()["votes"] for member in (north, institute))
+        )
+        assert north.record_outputs(north.bridge.submit_step(unbegun))
+        assert north.make("derived", "made")
+        assert north.make("made")
+        again = institute.bridge.submit_step(waiting)
+        assert again.intent != old.intent
+        approve(again.intent)
+        assert institute.record_outputs(institute.bridge.get_step(again.intent, 10.0))

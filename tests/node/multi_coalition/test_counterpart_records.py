@@ -1,0 +1,163 @@
+"""A node that stops between the stores of two coalitions writes the missing records at its next start."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from comity.node.client import (
+    CodedReason,
+    DiscardRequest,
+    MaterializationRequest,
+    NodeError,
+    OutputSpec,
+    StartRequest,
+)
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import CheckRequest, WithheldData
+from comity.node.data_subjects.subject_client import upload_subject_index
+from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.intents.deciding import intent_submission
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT
+from comity.protocol.serialization.body_decoding import decode_body
+from organizations import DIGEST
+from study_coalitions import (
+    APPROVED,
+    DEFERRED,
+    StudyHarness,
+    StudyMember,
+    build_asset_rule,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+BOTH = ("home", "study")
+
+
+@pytest.fixture
+def here() -> Iterator[StudyHarness]:
+    with run_study_harness(expected=("coalition_out",)) as running:
+        yield running
+
+
+@contextmanager
+def lost_at_home(here: StudyHarness, member: StudyMember, *, is_out_first: bool = False) -> Generator[None]:
+    """Leave the stores as a kill does before the coalition of one has committed, and start the node again."""
+    store = NodeDirectory(member.home).store
+    with closing(sqlite3.connect(":memory:")) as before:
+        with closing(sqlite3.connect(store)) as live:
+            live.backup(before)
+        yield
+        member.stop()
+        with closing(sqlite3.connect(store)) as stopped:
+            before.backup(stopped)
+    if is_out_first:
+        sound = store.read_bytes()
+        store.write_bytes(b"damaged" * 1_000)
+        here.start(member)
+        member.stop()
+        store.write_bytes(sound)
+    here.start(member)
+
+
+def said(member: StudyMember, kind: str) -> list[list[Any]]:
+    """The records of a kind in each coalition, without the fields that differ between twins."""
+    own = ("salt", "intent", "permit", "start", "run", "previous", "metering")
+    found = (
+        [
+            (each.header.outcome, msgspec.structs.asdict(decode_body(each)))
+            for each in member.list_records(name, kind)
+            if CONTROL_CLAIMS_BY_SUBJECT.keys().isdisjoint(each.header.subject)
+        ]
+        for name in BOTH
+    )
+    return [
+        sorted(repr((outcome, {k: v for k, v in body.items() if k not in own})) for outcome, body in records)
+        for records in found
+    ]
+
+
+def require_twins(member: StudyMember, **counts: int) -> None:
+    for kind, count in counts.items():
+        at_home, in_study = said(member, kind)
+        assert at_home == in_study
+        assert len(at_home) == count
+
+
+def test_starts_discards_versions_and_checks_get_their_twins(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here)
+    intent = north.step([OutputSpec("released", key, ["sex", "a b"]) for key in "ab"]).intent
+    start = StartRequest(intent, "released", "a", also=["b"])
+    with lost_at_home(here, north):
+        begun = north.bridge.start_output(start).start
+    require_twins(north, start=1)
+
+    with lost_at_home(here, north):
+        north.bridge.record_discard(
+            DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", [CodedReason("why")], "a")
+        )
+    require_twins(north, start=1, actuation=1, verification=1)
+
+    withheld = [WithheldData("min_group_rows", "sex", 2, ["x"])]
+    made = MaterializationRequest(
+        intent, begun, "released", DIGEST, 7, "text/csv", "b", 3, ["sex", "a b"], 5, withheld
+    )
+    made = replace(made, subjects=upload_subject_index(north.bridge, begun, "b", SubjectSet("id", ["4711"])))
+    with lost_at_home(here, north, is_out_first=True):
+        version = north.bridge.record_materialization(made).actuation
+    require_twins(north, actuation=2)
+    assert [len(north.comity("withheld", "--coalition", name)["withheld"]) for name in BOTH] == [1, 1]
+
+    with lost_at_home(here, north):
+        north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=True, partition="b"))
+    here.restart(north)
+    require_twins(north, start=1, actuation=2, verification=1, observation=1)
+    assert north.step("summary", "released@b").outcome == "execute"
+
+
+@pytest.mark.slow
+def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, _ = create_clinic_and_institute(here, "", build_asset_rule("pooled", DEFERRED, APPROVED))
+    intent = north.step("released").intent
+    begun = north.bridge.start_output(StartRequest(intent, "released")).start
+    north.stop()
+    with closing(sqlite3.connect(NodeDirectory(north.home).store)) as store, store:
+        store.execute("DELETE FROM records WHERE kind = 'start'")
+    monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.RECENT_STEPS_MAX", 0)
+    here.start(north)
+    with pytest.raises(NodeError, match="no start record"):
+        north.bridge.record_discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
+    require_twins(north, actuation=0)
+
+    file_step, filed = intent_submission.submit_or_resume_intent, []
+
+    def file_in_the_study_only(core: Any, *more: Any) -> bytes:
+        if core.is_sole_member:
+            raise RequestRefusedError("starting", "the node is killed here")
+        filed.append(file_step(core, *more))
+        return filed[-1]
+
+    with monkeypatch.context() as patched:
+        patched.setattr(intent_submission, "submit_or_resume_intent", file_in_the_study_only)
+        for asset, changes in (("pooled", {}), ("released", {"code": "0" * 64})):
+            with pytest.raises(NodeError, match="killed"):
+                north.step(asset, **changes)
+    wait_until_truthy(lambda: len(north.list_records("study", "permit")) == 2)
+    with pytest.raises(NodeError, match="has no intent"):
+        north.bridge.start_output(StartRequest(filed[1].hex(), "released"))
+    here.restart(north)
+    standings = {each["intent"]: each["standing"] for each in north.reader("study").list_intents()}
+    assert standings[filed[0].hex()] == "withdrawn"
+    north.comity("waiting", "--coalition", "study")
+    north.record_outputs(north.step("released", code="0" * 64))
+    require_twins(north, actuation=1)

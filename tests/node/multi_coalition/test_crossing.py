@@ -1,0 +1,345 @@
+"""Data that cross between coalitions: what partners learn, and each detour by which a rule could be lost."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from comity.node.client import NodeError, OutputSpec, VerificationRequest, WithdrawalRequest
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.step_schemas import CheckRequest, ColumnAnnotationSpec
+from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.protocol.serialization.body_decoding import decode_body
+from study_coalitions import (
+    EAST,
+    HOME_POLICY,
+    INSTITUTE,
+    NORTH,
+    NOTHING_PERSONAL,
+    SMALL_GROUPS,
+    STUDY_POLICY,
+    StudyHarness,
+    StudyMember,
+    build_asset_rule,
+    build_policy_toml,
+    create_clinic_and_institute,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow
+
+RELEASED = f"{NORTH}/released"
+ALLOWED = {
+    "salt", "requester", "credential", "purpose", "expires", "attempts_max",
+    "code.digest", "code.revision", "run.orchestrator", "run.run", "run.step",
+    "classes.asset", "classes.columns", "classes.reversible", "classes.items.generation",
+    "classes.crossings.origin",
+    *(f"classes.crossings.state.{name}" for name in ("tier", "realm", "owners", "purpose", "data_classes")),
+    "classes.crossings.state.restrictions.code", "classes.crossings.state.restrictions.parameters",
+    "classes.crossings.state.column_classes.column_class", "classes.crossings.state.column_classes.keys",
+}  # fmt: skip
+"""The fields of an intent that have a value at a partner, as docs/spec/crossing.md lists them."""
+
+
+def fields_of(value: Any, path: str = "") -> set[str]:
+    if isinstance(value, msgspec.Struct):
+        named = msgspec.structs.asdict(value).items()
+        return {found for name, each in named for found in fields_of(each, f"{path}.{name}".lstrip("."))}
+    if isinstance(value, tuple):
+        return {found for each in value for found in fields_of(each, path)}
+    return {path} if value else set()
+
+
+def test_a_partner_holds_only_the_allowed_fields(here: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(here, build_asset_rule("secret_patients", SMALL_GROUPS))
+    inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
+    first = north.make("secret_patients", purpose="care", **inside)
+    north.bridge.record_check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
+    notes = [ColumnAnnotationSpec("initials", sources=["secret_name"])]
+    output = OutputSpec("released", columns=["initials", "sex"], reversible=True, column_notes=notes)
+    north.record_outputs(north.step([output], "secret_patients", **inside))
+    assert north.read("secret_patients").admitted
+    institute.make("pooled", RELEASED)
+    north.reader().publish_verification(VerificationRequest("secret_patients", "failed"))
+    wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
+    # The partner asks for all that it could know the ids of.
+    with pytest.raises(NodeError, match="not found on this node or on any connected member's node"):
+        institute.reader().get_record(first.actuation)
+
+    (intent,) = (
+        decode_body(each) for each in institute.list_records("study", "intent") if each.header.member == NORTH
+    )
+    assert fields_of(intent) == ALLOWED
+    (crossing,) = intent.classes[0].crossings
+    assert [(each.column_class, each.keys) for each in crossing.state.column_classes] == [
+        ("personal", compute_column_key("initials"))
+    ]
+    stored = b"".join(path.read_bytes() for path in institute.home.rglob("*") if path.is_file())
+    assert b"released" in stored
+    assert set(re.findall(rb"secret_[a-z]+", stored)) == {b"secret_file"}, "only a key of config.toml"
+    for record in north.list_records("home"):
+        assert record.id not in stored
+        assert record.header.coalition not in stored if record.header.coalition else True
+
+
+def test_classes_and_obligations_survive_the_border(here: StudyHarness) -> None:
+    ruled = build_asset_rule("released", SMALL_GROUPS, '!context.input_classes.contains("health")')
+    north, institute = create_clinic_and_institute(here, "", NOTHING_PERSONAL + ruled)
+    north.make("secret_patients")
+    # The detour leads through a table without declared columns, and a new name.
+    north.make("secret_between", "secret_patients")
+    notes = [ColumnAnnotationSpec("years", sources=["age"])]
+    output = OutputSpec("released", columns=["AGE", "years", "sex"], column_notes=notes)
+    (permitted,) = north.step([output], "secret_between").outputs
+    assert permitted.columns == ["sex"]
+    direct = north.step([output], "secret_patients")
+    assert [each.code for each in direct.outputs[0].obligations] == ["min_group_rows"]
+    north.record_outputs(direct)
+    institute.make("pooled", RELEASED)
+    assert [
+        each["code"] for each in institute.get_latest_version("pooled")["governance"]["restrictions"]
+    ] == ["min_group_rows"]
+
+
+def test_rules_see_a_crossing_as_the_members_own_word(here: StudyHarness) -> None:
+    proved = build_asset_rule(
+        "released", '@mode("refuse") @reason("own_word")', "context.input_tier_min >= 1"
+    )
+    north, _ = create_clinic_and_institute(here, proved, proved)
+    north.make("secret_patients")
+    answer = north.step("released", "secret_patients")
+    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["own_word"])
+    assert [each["standing"] for each in north.reader("home").list_intents()] == ["permitted"] * 2
+
+
+def test_trust_does_not_step_down_at_the_border(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here)
+    north.make("secret_patients")
+    north.comity("transition", "publish", "--type", "trust", "--asset", "released", "--coalition", "home")
+    intent = north.step("released", "secret_patients", context=None, wait_s=0.0).intent
+    for name in ("home", "study"):
+        wait_until_truthy(
+            lambda name=name: "asking" not in {row["standing"] for row in north.reader(name).list_intents()}
+        )
+    answer = north.bridge.get_step(intent)
+    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("defer", ["trust_slope"])
+
+
+def institute_with_data(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
+    """An institute with rules of its own, which has pooled the data of a clinic."""
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition("home", [institute], build_policy_toml({f"{INSTITUTE}/**": "internal"}))
+    here.create_coalition("study", [north, institute], STUDY_POLICY)
+    north.make("released")
+    institute.make("pooled", RELEASED)
+    return north, institute
+
+
+def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: StudyHarness) -> None:
+    north, institute = institute_with_data(here)
+    institute.make("first", "pooled")
+    institute.make("second", "first")
+    assert institute.get_latest_version("second", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
+    rules = here.place / "owner.cedar"
+    rules.write_text(
+        '@id("all") permit(principal, action, resource);'
+        + build_asset_rule("third", '@mode("refuse") @reason("owner_says_no")')
+    )
+    north.comity("owner-policy", "publish", "--consent", "*=standing:30", "--rules", rules)
+    wait_until_truthy(lambda: institute.reader("study").list_owner_policies())
+    answer = institute.step("third", "second")
+    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["owner_says_no"])
+
+
+def test_data_are_at_home_once_their_owner_has_released_them(here: StudyHarness) -> None:
+    north, institute = institute_with_data(here)
+    north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
+    wait_until_truthy(lambda: institute.reader("study").list_transitions())
+    institute.make("summary", "pooled")
+    north.stop()
+    assert institute.step("chart", "summary").votes == {INSTITUTE: "execute"}
+
+
+def test_adoption_does_not_take_away_an_owner(here: StudyHarness) -> None:
+    _, institute = institute_with_data(here)
+    institute.make("first", "pooled")
+    adopted = institute.step("first", orchestrator="comity", step="adopt")
+    assert NORTH in adopted.votes
+    institute.record_outputs(adopted, b"other rows")
+    assert institute.get_latest_version("first", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
+
+
+def test_leaving_does_not_free_the_data_of_others(here: StudyHarness) -> None:
+    _, institute = institute_with_data(here)
+    institute.make("first", "pooled")
+    institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    for name in ("first", "pooled", RELEASED):
+        with pytest.raises(NodeError, match="coalition study has members that own data"):
+            institute.step("second", name)
+    assert institute.step("pooled").votes == {INSTITUTE: "execute"}
+
+
+def test_data_enter_another_study_only_with_their_owners_agreement(here: StudyHarness) -> None:
+    north, institute = institute_with_data(here)
+    east = here.member(EAST)
+    here.create_coalition("at-east", [east], build_policy_toml({f"{EAST}/**": "internal"}))
+    second = here.create_coalition("second", [institute, east], build_policy_toml({"*/report": "report"}))
+    institute.make("first", "pooled")
+    for detour in ("pooled", "first"):
+        with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
+            institute.step("report", detour)
+    assert east.list_records("second", "intent") == []
+    command = refused.to_json.hint.partition("comity ")[2].split()
+    north.comity(*(word.replace(second, "ab" * 32) for word in command))
+    wait_until_truthy(lambda: institute.reader("study").list_transitions())
+    assert (
+        institute.bridge.explain(institute.build_step_request("report", "first")).causes[0].code
+        == "crossing_not_agreed"
+    )
+    north.comity(*command)
+    wait_until_truthy(lambda: len(institute.reader("study").list_transitions()) == 2)
+    answer = institute.step("report", "first")
+    assert set(answer.votes) == {NORTH, INSTITUTE, EAST}
+    made = institute.record_outputs(answer)["report"]
+    assert institute.get_latest_version("report", "second")["governance"]["owners"] == [INSTITUTE, NORTH]
+    # A copy carries the records of its recipient's coalition, so one for everybody would show too much.
+    assert institute.bridge.check_release(ReleaseRequest(made.actuation, EAST, copying=True)).allowed
+    assert (
+        institute.bridge.check_release(ReleaseRequest(made.actuation, "*")).causes[0].code
+        == "copy_not_shared"
+    )
+    # The second study stands in for the owner, and no further coalition does.
+    east.make("own", f"{INSTITUTE}/report")
+    assert set(east.step("later", "own").votes) == {INSTITUTE, EAST}
+    here.create_coalition(
+        "third", [east, here.member("west.example")], build_policy_toml({"*/onward": "report"})
+    )
+    with pytest.raises(NodeError, match="has not consented"):
+        east.step("onward", "own")
+
+
+def test_an_internal_version_is_not_copied_to_partners(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here)
+    made = north.make("secret_patients")
+    for member in (INSTITUTE, "*"):
+        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
+        assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
+
+
+def test_former_partners_get_no_copy(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here)
+    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    made = north.make("released")
+    for member in (INSTITUTE, "*"):
+        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
+        assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
+
+
+def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: StudyHarness) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition(
+        "home", [north], HOME_POLICY + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n'
+    )
+    here.create_coalition("study", [north, institute], STUDY_POLICY)
+    said = north.bridge.check_release(ReleaseRequest(north.make("released").actuation, INSTITUTE))
+    assert (said.allowed, said.withheld) == (False, ["internal"])
+
+
+def test_a_preview_does_not_cross_into_production(here: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(here)
+    north.comity("preview", "start", "pr-1", "--class", "data-steward", "--coalition", "home")
+    north.make("secret_patients", credential="preview/pr-1")
+    with pytest.raises(NodeError, match="no materialization record"):
+        north.step("released", "secret_patients")
+    with pytest.raises(NodeError, match="no active credential for 'preview/pr-1' in study"):
+        north.step("released", "secret_patients", credential="preview/pr-1")
+
+
+def test_assets_move_home_by_a_change_of_policy_with_their_lineage(here: StudyHarness) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    common = build_policy_toml(
+        {"*/secret_patients": "health", "*/released": "released", "*/pooled": "pooled"}
+    )
+    here.create_coalition(
+        "study", [north, institute], common, build_asset_rule("secret_patients", SMALL_GROUPS)
+    )
+    before = north.make("secret_patients")
+    here.create_coalition("home", [north], HOME_POLICY)
+    here.change_policy("study", [north, institute], STUDY_POLICY)
+    answer = north.step("secret_cleaned", "secret_patients")
+    assert answer.votes == {NORTH: "execute"}
+    assert north.read("secret_patients", answer.intent).actuation == before.actuation
+    north.record_outputs(answer)
+    lineage = north.reader().get_lineage("secret_cleaned")
+    assert [each["asset"] for each in lineage["actuations"]] == [
+        f"{NORTH}/secret_cleaned",
+        f"{NORTH}/secret_patients",
+    ]
+    assert lineage["complete"]
+    assert [each["code"] for each in lineage["actuations"][0]["governance"]["restrictions"]] == [
+        "min_group_rows"
+    ]
+    # The study's record is of an older version from now on.
+    north.record_outputs(north.step("secret_patients"), b"newer")
+    released = north.step("released", "secret_patients")
+    assert north.read("secret_patients", released.intent, b"newer").admitted
+    assert not north.read("secret_patients", released.intent).admitted
+    assert north.get_latest_version("secret_patients", "home")["generation"] == 2
+
+
+def test_a_version_that_was_found_wrong_does_not_cross(here: StudyHarness) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
+    north.make("moved")
+    here.create_coalition("home", [north], HOME_POLICY)
+    here.change_policy("study", [north, institute], STUDY_POLICY)
+    north.reader().publish_verification(VerificationRequest("moved", "failed"))
+    with pytest.raises(NodeError, match="moved"):
+        north.step("secret_cleaned", "moved")
+
+
+def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(here)
+    made = north.make("secret_patients")
+    north.make("secret_between", "secret_patients")
+    north.make("released", "secret_between")
+    institute.make("pooled", RELEASED)
+    assert not institute.get_latest_version("pooled")["marks"]
+    failed = CheckRequest("secret_patients", made.actuation, "rows", passed=False)
+    north.bridge.record_check(failed)
+    wait_until_truthy(
+        lambda: (
+            institute.get_latest_version("pooled")["marks"]
+            and institute.get_latest_version(RELEASED)["marks"]
+        )
+    )
+    north.bridge.record_check(replace(failed, passed=True))
+    wait_until_truthy(lambda: not institute.get_latest_version("pooled")["marks"])
+
+
+@pytest.mark.parametrize("found_in", ["home", "study"])
+def test_a_version_that_fails_in_one_coalition_is_taken_back_in_each(
+    here: StudyHarness, found_in: str
+) -> None:
+    north, institute = create_clinic_and_institute(here)
+    north.make("released")
+    north.record_outputs(north.step([OutputSpec("released", reversible=True)]), b"wrong")
+    institute.make("pooled", RELEASED)
+    said = north.reader(found_in).publish_verification(VerificationRequest("released", "failed"))
+    wait_until_truthy(
+        lambda: all(
+            north.get_latest_version("released", each)["generation"] == 1 for each in ("home", "study")
+        )
+    )
+    wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
+    assert north.read("released").admitted
+    north.reader().withdraw_verification(WithdrawalRequest(said.verification))
+    assert (
+        len(north.list_records("home", "verification"))
+        == len(north.list_records("study", "verification"))
+        == 1
+    )

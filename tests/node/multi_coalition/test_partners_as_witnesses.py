@@ -1,0 +1,146 @@
+"""The members of a node's other coalitions cosign the log of its coalition of one, if its settings say so."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from comity.node.client.audit_client import AuditClient
+from comity.node.node_dir.node_directory import NodeDirectory
+from command_line import run_comity
+from memory_network import MemoryTransport
+from older_stores import execute_sql
+from study_coalitions import (
+    EAST,
+    HOME_POLICY,
+    INSTITUTE,
+    NORTH,
+    SOUTH,
+    STUDY_POLICY,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The requests between nodes, each with the organization that it is for."""
+    frames, request = [], MemoryTransport.request
+
+    async def noted(transport, peer, payload, **options):
+        frames.append((peer.split("/")[2], payload))
+        return await request(transport, peer, payload, **options)
+
+    monkeypatch.setattr(MemoryTransport, "request", noted)
+    return frames
+
+
+def told(sent, text):
+    return {member for member, payload in sent if text.encode() in payload}
+
+
+def turn_on(member):
+    with NodeDirectory(member.home).config.open("a") as file:
+        file.write("[witness]\npartners = true\n")
+
+
+def checkpoint(member, *coalitions):
+    for coalition in coalitions:
+        assert AuditClient(member.reader(coalition)).request_cosignatures()["problems"] == {}
+
+
+def stores(member):
+    return [each.store for each in NodeDirectory(member.home).list_coalitions()]
+
+
+def origin(store):
+    return execute_sql(store, "SELECT origin FROM logs")[-1][0]
+
+
+def witnesses(store):
+    return {name.partition("/")[0] for (name,) in execute_sql(store, "SELECT witness FROM witnessed")}
+
+
+def has(member, text):
+    """Whether any file of a member has some bytes."""
+    return any(text in each.read_bytes() for each in member.home.rglob("*") if each.is_file())
+
+
+def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, here):
+    north, institute = create_clinic_and_institute(here)
+    east, south = here.member(EAST), here.member(SOUTH)
+    here.create_coalition("third", [institute, east], STUDY_POLICY)
+    own, study = stores(north)
+    north.make("secret_patients_2")
+    checkpoint(north, "home", "study")
+    assert told(sent, origin(own)) == set()
+    assert witnesses(own) == set()
+
+    turn_on(north)
+    here.restart(north)
+    here.wait_until_connected(north, "study")
+    checkpoint(north, "home")
+    assert witnesses(own) == {INSTITUTE}
+    ((note,),) = execute_sql(stores(institute)[0], "SELECT note FROM cosigned WHERE origin = ?", origin(own))
+    assert re.fullmatch(rf"{origin(own)}\n\d+\n\S{{44}}\n\n— {origin(own)} \S{{92}}\n", note.decode())
+    assert not has(institute, b"secret_patients")
+    assert not any(has(institute, leaf) for (leaf,) in execute_sql(own, "SELECT id FROM leaves"))
+
+    here.create_coalition("later", [north, south], STUDY_POLICY)
+    checkpoint(north, "home", "study", "later")
+    checkpoint(institute, "study", "third")
+    assert witnesses(own) == {INSTITUTE, SOUTH}
+    assert witnesses(study) == {INSTITUTE}
+    assert told(sent, origin(own)) == told(sent, f"{NORTH}/log/") - {NORTH} == {INSTITUTE, SOUTH}
+    assert SOUTH not in told(sent, origin(study))
+
+    north.run_for_output("audit", "--coalition", "home", "--out", here.place / "report")
+    said = run_comity("verify", here.place / "report", "--roots", NodeDirectory(north.home).roots).output
+    assert all(
+        f"Cosignatures from the unconfirmed key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
+    )
+
+
+def test_a_partner_shows_that_the_store_of_the_coalition_of_one_was_set_back():
+    with run_study_harness(expected=["store_set_back"]) as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        turn_on(north)
+        here.create_coalition("home", [north], HOME_POLICY)
+        here.create_coalition("study", [north, institute], STUDY_POLICY)
+        own, study = stores(north)
+        north.stop()
+        shutil.copy(own, here.place / "copy")
+        here.start(north)
+        here.wait_until_connected(north, "study")
+        north.make("secret_patients_2")
+        checkpoint(north, "home")
+        north.stop()
+        shutil.copy(here.place / "copy", own)
+        here.start(north)
+        wait_until_truthy(lambda: execute_sql(own, "SELECT ahead FROM logs") != [(b"",)])
+        assert execute_sql(study, "SELECT ahead FROM logs") == [(b"",)]
+
+
+def test_a_report_is_green_only_if_the_partners_have_cosigned_for_it(here):
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    turn_on(north)
+    here.create_coalition("home", [north], HOME_POLICY)
+    here.create_coalition("study", [north, institute], STUDY_POLICY)
+
+    def exceptions(name):
+        said = north.comity("audit", "--coalition", "home", "--out", here.place / name)
+        return " ".join(said["log"]["exceptions"])
+
+    assert exceptions("running") == ""
+    north.stop()
+    # An end that was cut off would look the same.
+    assert "cosigned the log only up to" in exceptions("stopped")
+    execute_sql(stores(north)[0], "DELETE FROM witnessed")
+    assert "does not include that witness's key" in exceptions("hidden")
+    execute_sql(stores(north)[0], "DELETE FROM checkpoints")
+    assert "Partners did not cosign for this report" in exceptions("gone")

@@ -1,0 +1,78 @@
+"""`comity renew` with offers and agreements to share."""
+
+from __future__ import annotations
+
+import pytest
+
+from agents import create_officer
+from alliances import set_up_carried_asset
+from pooling_study import (
+    TOTAL_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_pooling_study,
+    offer_table,
+)
+from shifted_clock import ShiftedClock
+from study_coalitions import INSTITUTE, NORTH, build_policy_toml, run_study_harness, wait_until_truthy
+
+pytestmark = pytest.mark.slow
+
+
+def due(member):
+    return {(row["kind"], row["name"]) for row in member.comity("renew", "--check", status=None)["endings"]}
+
+
+def test_an_offer_is_renewed_with_its_options_unless_it_was_withdrawn(monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    with run_study_harness() as here:
+        institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
+        offer_table(
+            north, institute, "visits", build_visits_table(east=60), "--without", "age", "--days", "30"
+        )
+        offer_table(south, institute, "visits", build_visits_table(east=60), "--days", "30")
+        south.comity("offer", "--withdraw", "visits")
+        clock.day = 40
+        assert (due(north), due(south)) == ({("offer", "visits")}, set())
+        north.comity("renew", "visits", "--yes")
+        assert due(north) == set()
+        assert "Queries that use age are declined" in north.run_for_output("offer")
+        assert institute.comity("pool", TOTAL_SQL.format("visits"), "--wait", 30)["rows"][0]["patients"] == 60
+
+
+def test_an_agreement_to_share_warns_the_step_and_is_renewed(monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    releases = f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\napprovals = ["officer"]\n'
+    with run_study_harness() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        here.create_coalition(
+            "study", [north, institute], build_policy_toml({"*/shared": "shared"}, more=releases)
+        )
+        north.make("shared")
+        ann = create_officer(north, "--days", "300")
+        whose = ("--key", ann.key, "--credential", ann.credential)
+        north.comity("release", "approve", "shared", "--to", INSTITUTE, "--days", "60", *whose)
+        clock.day = 50
+        assert f"the agreement to share {NORTH}/shared with {INSTITUTE}" in north.step("shared").warnings[0]
+        clock.day = 70
+        assert due(north) == {("agreement", f"{NORTH}/shared")}
+        north.comity("renew", "shared", "--key", ann.key, "--yes")
+        assert due(north) == set()
+        assert [row["state"] for row in north.comity("release", "list") if row["record"]] == ["approved"]
+
+
+def test_a_carrier_is_warned_of_an_owners_agreement_and_goes_on_after_its_renewal(monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    with run_study_harness() as here:
+        region, _, _ = set_up_carried_asset(here)
+        carrier, owner = region.members
+        clock.day = 80
+        (warning,) = carrier.step("regional", "secret_pool").warnings
+        assert warning.startswith(
+            f"This step depends on a renewal at {owner.name} in north:"
+            " the agreement to move data to another coalition"
+        )
+        owner.comity("renew", "all", "--yes")
+        wait_until_truthy(lambda: len(carrier.reader("north").list_transitions()) == 2)
+        clock.day = 100
+        assert carrier.make("regional", "secret_pool")

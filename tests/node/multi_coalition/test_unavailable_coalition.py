@@ -1,0 +1,209 @@
+"""One coalition of a home has a problem. The others go on, and never decide in its place."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
+from comity.node.clock import DAY_S
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
+from comity.node.core import service
+from comity.node.core.core import CoalitionCore
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing.context import now
+from comity.protocol.errors import StoreError
+from command_line import run_comity
+from in_process_nodes import create_signing_context
+from study_coalitions import (
+    NORTH,
+    StudyHarness,
+    StudyMember,
+    build_policy_toml,
+    create_clinic_and_institute,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow_file
+
+EXPECTED = ("coalition_out", "coalition_failed", "store_failed")
+
+
+@pytest.fixture
+def here() -> Iterator[StudyHarness]:
+    with run_study_harness(expected=EXPECTED) as running:
+        yield running
+
+
+def refusal(member: StudyMember, asset: str, *inputs: str) -> str:
+    with pytest.raises(NodeError) as raised:
+        member.step(asset, *inputs)
+    assert raised.value.code == "governance_missing"
+    return raised.value.message
+
+
+def findings(member: StudyMember, about: str) -> list[dict[str, Any]]:
+    checks = run_comity("node", "doctor", "--home", member.home, "--json", status=None).json["checks"]
+    return [each for each in checks if each["verdict"] in ("wrong", "warning") and each["about"] == about]
+
+
+def goes_on_at_home(north: StudyMember) -> None:
+    wait_until_truthy(lambda: north.reader("home").get_status()["votes"])
+    north.make("secret_patients")
+    assert "The coalition study, which governs north.example/released" in refusal(north, "released")
+    assert "Coalition study is unavailable: " in north.run_for_output("node", "status")
+    probed = north.comity("node", "status")
+    assert (list(probed["statuses"]), list(probed["unavailable"])) == (["home"], ["study"])
+    assert "The coalition is unavailable" in findings(north, "in study")[0]["sentence"]
+
+
+@pytest.mark.quick
+def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: StudyHarness, tmp_path: Path) -> None:
+    north, institute = create_clinic_and_institute(here)
+    institute.make("released")
+    # No pattern of the study matches it, and the institute owns it.
+    north.make("summary", "institute.example/released")
+    partners = north.bridge.list_partner_assets()
+    begun = north.step("other", "institute.example/released")
+    started = north.bridge.start_output(StartRequest(begun.intent, "other"))
+    study = NodeDirectory(north.home).list_coalitions()[1]
+    sound = shutil.copy(study.coalition, tmp_path)
+    north.stop()
+    store = study.store.read_bytes()
+    study.store.write_bytes(b"damaged" * 1_000)
+    here.start(north)
+    goes_on_at_home(north)
+    assert "governs north.example/summary" in refusal(north, "report", "summary")
+    assert north.bridge.list_partner_assets() == partners
+    for call in (
+        lambda: north.bridge.record_materialization(
+            MaterializationRequest(begun.intent, started.start, "other", "0" * 64, 1, "text/csv")
+        ),
+        lambda: north.bridge.get_step(begun.intent),
+        lambda: north.read("summary"),
+    ):
+        with pytest.raises(NodeError, match=r"study.* is unavailable"):
+            call()
+    assert "*/released" in north.bridge.get_governed_assets().patterns
+    assert "its records are missing from the results" in north.run_for_output("uses", "secret_patients")
+    north.run_for_output("node", "status", "--until", "quorum", status=1)
+
+    north.stop()
+    study.store.write_bytes(store)
+    study.coalition.unlink()
+    here.start(north)
+    goes_on_at_home(north)
+    # The only file that can be read is not the only one that could be meant.
+    assert "More than one coalition" in north.run_for_output(
+        "owner-policy", "publish", "--consent", "*=live", status=2
+    )
+    north.comity("coalition", "join", sound)
+    here.wait_until_connected(north, "study")
+    assert north.step("report", "summary").outcome == "execute"
+    assert "The coalition is unavailable" not in str(findings(north, "in study"))
+
+
+def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here: StudyHarness) -> None:
+    north = here.member(NORTH)
+    here.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
+    here.create_coalition("second", [north], build_policy_toml({"*/two": "two"}))
+    north.stop()
+    NodeDirectory(north.home).coalition.write_text("broken")
+    here.start(north)
+    north.make("two", "ungoverned")
+    assert north.step("free").outcome == "ungoverned"
+    assert "first, which governs" in refusal(north, "one")
+    north.stop()
+    NodeDirectory(north.home).governed_assets_file.write_text("{")
+    here.start(north)
+    assert "may govern" in refusal(north, "two")
+
+
+@pytest.mark.parametrize("is_store", [True, False])
+def test_a_coalition_that_fails_is_closed(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
+) -> None:
+    monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
+    north, _ = create_clinic_and_institute(here)
+    store = NodeDirectory(north.home).list_coalitions()[1].store
+
+    def maintain(core: CoalitionCore) -> None:
+        # A call of one coalition can meet the store of another.
+        if (
+            core.identity.member == NORTH
+            and not core.coalitions.unavailable
+            and (core.name == "home") == is_store
+        ):
+            raise StoreError(f"store {store}: disk I/O error") if is_store else KeyError("a defect")
+
+    def is_out() -> bool:
+        try:
+            return bool(north.reader("home").get_status()["coalitions_out"])
+        except NodeError:
+            return False
+
+    monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
+    wait_until_truthy(is_out)
+    assert "study, which governs" in refusal(north, "released")
+    assert north.step("secret_patients").outcome == "execute"
+
+
+def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_coalition(
+    here: StudyHarness,
+) -> None:
+    north, _ = create_clinic_and_institute(here)
+    north.stop()
+    for home, days_ago in zip(NodeDirectory(north.home).list_coalitions(), (0, 11), strict=True):
+        file = read_coalition_file(home.coalition)
+        author = create_signing_context(home).load_organization_identity(None, file.coalition)
+        short = sign_node_certificate(
+            author, read_card(home.card), now() - days_ago * DAY_S, days=10, number=2
+        )
+        write_coalition_file(home.coalition, replace(file, records=(*file.records, short)))
+    here.start(north)
+    north.make("secret_patients")
+    assert "certificate for it expired" in refusal(north, "released")
+    assert "Coalition study is unavailable: this node's certificate expired" in north.run_for_output(
+        "node", "status"
+    )
+    (ended,) = (each for each in findings(north, "in study") if each["check"] == "certificate")
+    renewed = run_comity(*shlex.split(ended["command"])[1:], "--yes", "--json").json["endings"]
+    assert [(row["coalition"], row["done"]) for row in renewed] == [("study", True)]
+    renewed = north.comity("coalition", "sign")["certificates"]
+    assert [(each["name"], each["renewed"]) for each in renewed] == [("home", True), ("study", True)]
+    here.restart(north)
+    here.wait_until_connected(north, "study")
+    assert north.step("released").outcome == "execute"
+
+
+def test_a_dismissal_is_told_while_the_node_runs(here: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(here)
+    file = here.place / "leave.toml"
+    institute.comity("coalition", "dismiss", NORTH, "--out", file)
+    north.comity("coalition", "sign", file)
+    institute.comity("coalition", "join", file)
+    wait_until_truthy(lambda: any(line["event"] == "member_left" for line in here.lines))
+    (left,) = wait_until_truthy(
+        lambda: [e for e in findings(north, "in study") if "--immediately" in e["command"]]
+    )
+    assert "study is unavailable: north.example is not a member" in north.run_for_output("node", "status")
+    # A former member gets the later epochs, but not their policies.
+    site = here.write_policy_files("later", build_policy_toml({"*/pooled": "pooled"}))
+    institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
+    institute.comity("coalition", "join", site / "next.toml")
+    wait_until_truthy(lambda: north.reader("study").get_status()["epoch"] == 2)
+    north.make("secret_patients")
+    with pytest.raises(NodeError, match="removed your organization"):
+        north.step("released")
+    run_comity(*shlex.split(left["command"])[1:])
+    assert north.step("released").outcome == "execute"
+    assert not findings(north, "in study")

@@ -1,0 +1,217 @@
+"""A node and a guest reach other nodes through an HTTP proxy, and say why if they do not."""
+
+from __future__ import annotations
+
+import base64
+import json
+import socket
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+
+from comity.gossip import http_proxy
+from comity.gossip.addresses import parse_address
+from comity.gossip.http_proxy import ProxyError, TcpConnector
+from comity.gossip.invitees import InviteeRequestError, derive_invitee_key
+from comity.gossip.libp2p_invitees import connect_to_inviter
+from comity.gossip.libp2p_transport import Libp2pTransport
+from comity.gossip.transport import Peer
+from comity.node.clock import SystemClock
+from comity.node.maintenance.doctor import run_doctor
+from comity.node.node_dir.config import Config, format_config, read_config, write_config
+from comity.node.node_dir.peer_proxy import build_peer_connector
+from comity.node.node_dir.private_files import write_file
+from comity.node.run import create_libp2p_transport
+from comity.protocol.errors import ConfigError
+from in_process_nodes import FOUR_MEMBERS, create_coalition, open_node_group
+from proxies import PROXY_VARIABLES, run_proxy
+from tinyproxy import PASSWORD, USER, run_tinyproxy
+from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_seed
+
+CONFIG = Config("north.example", "spiffe://north.example/node/n1")
+SEED = derive_seed("guest")
+
+
+async def echo(*words: Any) -> bytes:
+    return words[-1]
+
+
+@pytest.fixture(autouse=True)
+def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in (*PROXY_VARIABLES, *map(str.upper, PROXY_VARIABLES)):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture
+async def north(nursery: trio.Nursery) -> TransportNode:
+    site: Any = await TransportHarness("noise", nursery).start("north", echo)
+    await nursery.start(site.transport.serve_invitee, derive_invitee_key(SEED), echo)
+    return site
+
+
+def port_of(site: TransportNode) -> int:
+    return parse_address(site.peer.addresses[0])[2]
+
+
+def set_to(place: Path, port: int, password: str = PASSWORD) -> TcpConnector:
+    write_file(place / "proxy.password", f"{password}\n".encode(), replace=True)
+    return build_peer_connector(
+        place, replace(CONFIG, proxy=f"http://{USER}@127.0.0.1:{port}", proxy_password_file="proxy.password")
+    )
+
+
+async def test_a_proxy_on_another_machine_is_not_asked_for_a_loopback_address(
+    north: TransportNode, tmp_path: Path
+) -> None:
+    # The password file is missing, so an attempt through the proxy would fail before it connects.
+    config = replace(CONFIG, proxy=f"http://{USER}@proxy.invalid:3128", proxy_password_file="missing")
+    async with await build_peer_connector(tmp_path, config)("127.0.0.1", port_of(north)) as stream:
+        assert b"/multistream/" in await stream.receive_some()
+
+
+@pytest.mark.slow
+async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
+    north: TransportNode, nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    with run_tinyproxy(tmp_path, idle_s=1) as port:
+        way = set_to(tmp_path, port)
+        south = TransportNode(
+            "south", Libp2pTransport(derive_seed("south"), (), echo, Random(1), proxy=way), tuple
+        )
+        north.transport.set_peers([Peer(south.name, south.key)])
+        south.transport.set_peers([north.peer])
+        events = south.transport.subscribe()
+        async with connect_to_inviter(SEED, north.key, north.peer.addresses, proxy=way) as ask:
+            await nursery.start(south.run)
+            with trio.fail_after(4 * DEADLINE_S):
+                assert [(await events.receive()).up for _ in range(3)] == [True, False, True]
+            assert await south.request_cosignature(north, b"again") == b"again"
+            assert await ask(b"again", timeout_s=DEADLINE_S) == b"again"
+
+
+async def test_a_refusal_of_the_proxy_is_explained(north: TransportNode, tmp_path: Path) -> None:
+    with run_tinyproxy(tmp_path, connect_ports=[port_of(north)]) as port:
+        with pytest.raises(ProxyError, match=r"status 403 when connecting to 127.0.0.1:1: the proxy blocks"):
+            await set_to(tmp_path, port)("127.0.0.1", 1)
+        with pytest.raises(ProxyError, match=r"status 407 .* username and password"):
+            await build_peer_connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
+                "127.0.0.1", port_of(north)
+            )
+        with pytest.raises(InviteeRequestError, match=r"status 40[17] .* username and password"):
+            async with connect_to_inviter(
+                SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")
+            ):
+                pass
+    with pytest.raises(ProxyError, match="is unreachable"):
+        await set_to(tmp_path, port)("127.0.0.1", 1)
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (b"", "did not respond within 0.2 s"),
+        (b"HTTP/1.1 200 OK\r\n\r\n<html>", "no node responded through the tunnel"),
+        (b"SSH-2.0-other\r\n", "did not send an HTTP response"),
+        (b"HTTP/1.1 200 OK\r\n" + b"a" * 1_000, "did not send an HTTP response"),
+        (
+            f"HTTP/1.1 502 {PASSWORD}\x1b[2J\r\n\r\n".encode(),
+            "status 502 when connecting to \\[::1\\]:1: the proxy could not open",
+        ),
+    ],
+    ids=["silent", "inspecting", "garbage", "endless", "echo"],
+)
+async def test_a_proxy_that_is_silent_or_talks_nonsense_is_named_and_not_quoted(
+    answer: bytes, said: str, nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.send_all(answer)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(http_proxy, "RESPONSE_HEADER_BYTES_MAX", 100)
+    if not answer:
+        monkeypatch.setattr(http_proxy, "PROXY_TIMEOUT_S", 0.2)
+    listeners: Any = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+    with pytest.raises(ProxyError, match=said) as caught:
+        await set_to(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1)
+    assert PASSWORD not in str(caught.value)
+
+
+class Names:
+    """A resolver that knows `near.example`, never answers for `dropped.example`, and knows no other name."""
+
+    async def getaddrinfo(self, host: bytes, port: int, *_: Any) -> Any:
+        if host == b"dropped.example":
+            await trio.sleep_forever()
+        if host != b"near.example":
+            raise socket.gaierror
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
+
+
+async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_fails(
+    north: TransportNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reach(host: str) -> None:
+        address = f"/dns4/{host}/tcp/{port_of(north)}"
+        async with connect_to_inviter(
+            SEED, north.key, [address], proxy=build_peer_connector(tmp_path, CONFIG)
+        ):
+            pass
+
+    trio.socket.set_custom_hostname_resolver(Names())  # type: ignore[arg-type]
+    places = {f"{host}.example:{port_of(north)}": port_of(north) for host in ("far", "dropped")}
+    with run_proxy(places) as running:
+        monkeypatch.setenv("HTTPS_PROXY", running.url)
+        monkeypatch.setattr(http_proxy, "HEAD_START_S", 60)
+        await reach("near.example")
+        await reach("far.example")
+        monkeypatch.setattr(http_proxy, "HEAD_START_S", 0.01)
+        await reach("dropped.example")
+        assert running.asked == [(f"CONNECT {place} HTTP/1.1", "Basic dXNlcjpwQHNz") for place in places]
+        monkeypatch.setenv("NO_PROXY", ".example")
+        with pytest.raises(InviteeRequestError, match="could not connect"):
+            await reach("far.example")
+    monkeypatch.delenv("NO_PROXY")
+    for malformed in (f"socks5://{USER}:{PASSWORD}@127.0.0.1:1", f"http://{USER}:12/{PASSWORD}@127.0.0.1:1"):
+        monkeypatch.setenv("HTTPS_PROXY", malformed)
+        await reach("near.example")
+        with pytest.raises(
+            InviteeRequestError, match=r"HTTPS_PROXY must be a proxy URL in the format http://HOST:PORT\.$"
+        ):
+            await reach("far.example")
+
+
+def test_a_password_in_the_settings_is_refused_and_not_quoted(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'proxy = "http://{USER}:{PASSWORD}@127.0.0.1:3128"\n{format_config(CONFIG)}')
+    with pytest.raises(ConfigError, match="put any password in `proxy_password_file`") as caught:
+        read_config(file)
+    assert PASSWORD not in str(caught.value)
+
+
+@pytest.mark.slow
+async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_restart(tmp_path: Path) -> None:
+    first, second = create_coalition(tmp_path, FOUR_MEMBERS[:2]).values()
+    with run_tinyproxy(tmp_path) as port:
+        async with open_node_group() as here:
+            reachable = (await here.start(first, make_transport=create_libp2p_transport)).ready
+            config = replace(
+                read_config(second.config),
+                proxy=f"http://{USER}@127.0.0.1:{port}",
+                proxy_password_file="proxy.password",
+                peers={reachable.node: reachable.addresses},
+            )
+            write_config(second.config, config, replace=True)
+            set_to(second.path, port, "not-this-one")
+            house = await here.start(second, make_transport=create_libp2p_transport)
+            status = await house.wait_for_status(lambda status: "username and password" in json.dumps(status))
+            findings = await trio.to_thread.run_sync(run_doctor, second, SystemClock(), {})
+            assert "username and password" in repr(findings)
+            for secret in ("not-this-one", base64.b64encode(f"{USER}:not-this-one".encode()).decode()):
+                assert secret not in repr((status, findings))
+            set_to(second.path, port)
+            await house.wait_for_status(lambda status: status["reachable"] == 2)

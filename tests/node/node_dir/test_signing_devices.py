@@ -1,0 +1,183 @@
+"""Keys in a real token and behind real commands: their addresses, their answers, and their failures."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.signing import verify_signature
+from comity.node.node_dir.keystore import load_holder_key, load_public_key
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.signing_devices import SigningDevice
+from comity.protocol.bodies.governance import Suspension
+from comity.protocol.errors import ConfigError, DeviceError
+from command_line import run_comity
+from in_process_nodes import create_member, create_signing_context
+from signing_commands import make_key_service
+from softhsm import MODULE, PIN, make_token
+
+MESSAGE = bytes(range(256)) * 32
+
+
+@pytest.fixture(autouse=True)
+def _own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def token(place: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> str:
+    address, variables = make_token(place, suite)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    return address
+
+
+@pytest.mark.mostly_slow(2)
+@pytest.mark.parametrize("suite", ["p256", "ed25519"])
+def test_a_token_signs_with_the_pin_of_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str
+) -> None:
+    token(tmp_path, monkeypatch, suite)
+    monkeypatch.setenv("COMITY_PIN", "the file comes first")
+    (tmp_path / "pin").touch(0o600)
+    (tmp_path / "pin").write_text(f"{PIN}\n")
+    device = SigningDevice(
+        f"pkcs11:id=%01;type=private?module-path={MODULE}&pin-source=file:{tmp_path / 'pin'}"
+    )
+    assert device.public_key.suite == suite
+    assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
+
+
+@pytest.mark.slow
+def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    address = token(tmp_path, monkeypatch)
+    made = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
+    assert "no matching token" in run_comity(*made, address.replace("=comity", "=other"), status=3).errors
+    assert "does not exist" in run_comity(*made, f"{address}.1", status=2).errors
+    monkeypatch.delenv("COMITY_PIN")
+    assert "requires a PIN" in run_comity(*made, address, status=2).errors
+    assert not (tmp_path / "home").exists()
+    monkeypatch.setenv("COMITY_PIN", "guessed")
+    device = SigningDevice(address)
+    with pytest.raises(ConfigError, match="incorrect PIN") as first:
+        device.sign(MESSAGE)
+    assert "guessed" not in str(first.value)
+    # The token is not asked again: it would now be missed.
+    shutil.rmtree(tmp_path / "tokens")
+    with pytest.raises(ConfigError, match="incorrect PIN"):
+        device.sign(MESSAGE)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "pkcs11:token=a?module-path=/m.so&pin-value=hidden",
+        "pkcs11:token=a;pin-value=hidden?module-path=/m.so",
+        "pkcs11:token=a;pin=hidden?module-path=/m.so",
+        "pkcs:token=a?pin-value=hidden",
+        "pkcs11:token=a",
+        "",
+        "aws kms sign --key-id hidden",
+        "command:sign hidden",
+        "command:sign 'hidden?public-key=p.pem",
+    ],
+)
+def test_a_wrong_address_is_not_repeated_and_makes_no_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    said = run_comity(
+        "node", "init", "--member", "north.example", "home", "--organization-key", address, status=2
+    )
+    assert "address" in said.errors
+    assert "hidden" not in said.errors
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("suite", "then"),
+    [
+        ("p256", ""),
+        ("p256", "| base64"),
+        ("p256", "| base64 -w0 | tr '+/' '-_' | tr -d ="),
+        ("ed25519", ""),
+        ("ed25519", "| base64 -w0 | sed s/^/vault:v12:/"),
+    ],
+)
+def test_a_command_may_print_what_key_services_print(tmp_path: Path, suite: str, then: str) -> None:
+    device = SigningDevice(make_key_service(tmp_path / "service", suite, then).address)
+    # Half of the signatures of openssl have a high s.
+    for _ in range(6 if suite == "p256" else 1):
+        assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
+
+
+def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
+    own, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
+    (tmp_path / "shown.json").write_text(run_comity("key", "show", other.address, "--json").output)
+    assert load_public_key(tmp_path / "shown.json") == load_public_key(other.place / "public.pem")
+    with pytest.raises(ConfigError, match="not a valid signature by key"):
+        SigningDevice("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
+    assert own.calls == 1
+
+
+def test_a_person_gets_no_credential_for_a_key_of_p256(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="organization"):
+        load_holder_key(make_key_service(tmp_path / "service").place / "public.pem")
+
+
+@pytest.mark.slow
+def test_a_command_that_hangs_is_ended_with_its_children(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    service, pipe = make_key_service(tmp_path / "service"), tmp_path / "pipe"
+    os.mkfifo(pipe)
+    (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
+    monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
+    monkeypatch.setattr("comity.node.node_dir.signing_devices.WAIT_NOTICE_AFTER_S", 0)
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
+        with pytest.raises(DeviceError, match="timed out after 1 s"):
+            SigningDevice(service.address).sign(MESSAGE)
+        os.set_blocking(held.fileno(), True)
+        assert held.read() == b""
+    assert capsys.readouterr().err == "comity: waiting up to 1 s for command:sh\n"
+
+
+def test_an_address_that_the_node_has_written_is_not_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = make_key_service(tmp_path / "service")
+    home = create_member(tmp_path, "north.example", organization_key=service.address)
+    create_signing_context(home).load_organization_identity(None, None).signer.sign(MESSAGE)
+    (entry,) = json.loads(home.devices.read_text())
+    for change in ({"address": f"command:touch {tmp_path / 'ran'}?public-key=p"}, {"folder": str(home.path)}):
+        home.devices.write_text(json.dumps([entry | change]))
+        with pytest.raises(ConfigError, match="you haven't confirmed the address"):
+            create_signing_context(home).load_organization_identity(None, None).signer.sign(MESSAGE)
+    assert not (tmp_path / "ran").exists()
+    # A service's user often has the node directory as its own, where the node could write a confirmation.
+    monkeypatch.setenv("XDG_STATE_HOME", str(home.path / "state"))
+    run_comity("key", "show", service.address, "--remember", "--home", home.path)
+    with pytest.raises(ConfigError, match="COMITY_ORGANIZATION_KEY"):
+        create_signing_context(home).load_organization_identity(None, None)
+
+
+def test_the_same_words_make_the_same_record_until_the_secret_is_lost(tmp_path: Path) -> None:
+    home = create_member(
+        tmp_path, "north.example", organization_key=make_key_service(tmp_path / "service").address
+    )
+
+    def written(at: NodeDirectory) -> bytes:
+        author = create_signing_context(at).load_organization_identity(None, bytes(32))
+        return author.create_record(
+            "suspension", Suspension(NO_SALT, "suspended", 9), 1, subject=(bytes(32),)
+        ).id
+
+    first = written(home)
+    assert written(home) == first
+    home.salt_secret.unlink()
+    assert first != written(home) == written(home)

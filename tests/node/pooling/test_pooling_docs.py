@@ -1,0 +1,59 @@
+"""The terms, the rule, the scripts and the questions of `docs/pool.md` and `docs/offer.md` run as they stand."""
+
+import csv
+import re
+import runpy
+import shlex
+from pathlib import Path
+
+import pytest
+
+import command_line
+from pooling_study import build_visits_table, create_pooling_study, offer_table
+from study_coalitions import build_policy_toml, run_study_harness
+
+pytestmark = pytest.mark.slow
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+def blocks(page, language):
+    return re.findall(rf"```{language}\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+
+
+def run_script(page, member, monkeypatch):
+    monkeypatch.setenv("COMITY_HOME", str(member.home))
+    Path("script.py").write_text(blocks(page, "python")[0])
+    return runpy.run_path("script.py")
+
+
+def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (terms,), (rule,) = blocks("pool.md", "toml"), blocks("offer.md", "toml")
+    at_home = build_policy_toml({"*/withdrawals": "internal"}, more=rule)
+    with run_study_harness() as here:
+        institute, north, south = create_pooling_study(here, build_policy_toml({}, more=terms), at_home)
+        Path("withdrawals.csv").write_text("patient_id\nzq-cardiology-40\n")
+        run_script("offer.md", north, monkeypatch)
+        lacks = ("--without", "admitted", "--without", "cost")
+        offer_table(north, institute, "visits", build_visits_table(cardiology=41, icu=30), *lacks)
+        offer_table(south, institute, "visits", build_visits_table(cardiology=20), *lacks)
+
+        first, _, describing, proving = blocks("pool.md", "console")
+        question, *table = first.splitlines()
+        shown = command_line.run_comity(
+            *shlex.split(question)[2:], "--home", institute.home
+        ).output.splitlines()
+        assert [line.split() for line in shown[:3]] == [line.split() for line in table]
+        question, *table = describing.splitlines()
+        command_line.run_comity(*shlex.split(question)[2:], "--home", institute.home)
+        for line, saved in zip(
+            table, csv.reader(Path("table1.csv").read_text().splitlines()[:-1]), strict=True
+        ):
+            cells = re.split("  +", line)[:-1]
+            assert saved[: len(cells)] == cells
+        pooling, verifying, verdict = proving.splitlines()
+        printed = command_line.run_comity(*shlex.split(pooling)[2:], "--home", institute.home).output
+        arguments = shlex.split(verifying.replace("FINGERPRINT", printed.split()[-1]))[2:]
+        assert verdict in command_line.run_comity(*arguments).output
+        assert "visits_low" in Path("visits-by-sex.csv").read_text()
+        assert list(run_script("pool.md", institute, monkeypatch)["wards"].ward) == ["cardiology", "icu"]

@@ -1,0 +1,274 @@
+"""Pooled queries with a site's own rules, lists, sealing, other coalitions, outages, a restore and the report."""
+
+import os
+import signal
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+from comity.node.client import NodeError, pool_client
+from comity.protocol.serialization.body_decoding import decode_body
+from pooling_study import (
+    TOTAL_SQL,
+    WARDS_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_officer_options,
+    create_pooling_study,
+    get_latest_question,
+    get_roots_path,
+    offer_table,
+)
+from script_clinic import read_all_files, run_source_step
+from study_coalitions import (
+    EAST,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    SOUTH,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow
+WAITS = 75
+PATIENTS = TOTAL_SQL.format("visits")
+
+
+def patients(asker, sql=PATIENTS, *options):
+    (row,) = asker.comity("pool", sql, "--wait", 30, *options)["rows"]
+    return row["patients_low"], row["patients_high"]
+
+
+def withdraw(site, folder, count):
+    table = pd.DataFrame({"patient_id": [f"zq-east-{number}" for number in range(count)]})
+    run_source_step(comity.Asset("withdrawals", subject="patient_id"), table, home=site.home, store=folder)
+
+
+def test_the_rules_and_lists_of_a_site_hold(tmp_path):
+    lines = 'drop = ["patient_id", "age"]\nwithout_listed = { patient_id = { list = "withdrawals", within_days = 0 } }'
+    at_home = build_policy_toml({"*/visits": f"health\n{lines}", "*/withdrawals": "internal"})
+    with run_study_harness() as here:
+        institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"), at_home)
+        withdraw(north, tmp_path, 10)
+        file = offer_table(north, institute, "visits", build_visits_table(east=60), "--without", "age")
+        assert "age" in north.run_for_output("offer", file, "--as", "visits", status=1)
+        first = institute.comity("pool", PATIENTS)
+        assert first["rows"][0]["patients"] == 50
+
+        withdraw(north, tmp_path, 20)
+
+        def is_out_of_date():
+            try:
+                pool_client.get_aggregates(institute.reader(), first["version"])
+            except NodeError as exc:
+                return "out_of_date" in exc.code
+
+        wait_until_truthy(is_out_of_date)
+        assert patients(institute) == (40, 40)
+
+        # Without a period, too, an answer that was approved before a withdrawal stays.
+        here.change_policy("home", [north], at_home.replace(", within_days = 0", ""))
+        offer_table(north, institute, "visits", file, "--without", "age", "--approval", "officer")
+        institute.comity("pool", PATIENTS, status=WAITS)
+        north.comity(
+            "release",
+            "approve",
+            get_latest_question(north, "visits")["answer_asset"],
+            "--to",
+            INSTITUTE,
+            "--yes",
+            *create_officer_options(north),
+        )
+        withdraw(north, tmp_path, 30)
+        assert institute.comity("pool", PATIENTS, status=WAITS)["sites"] == {NORTH: "waits"}
+
+        numbered = tmp_path / "numbered.csv"
+        for listed, width, status in ((11, 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
+            ids = pd.DataFrame({"patient_id": [listed]})
+            run_source_step(
+                comity.Asset("withdrawals", subject="patient_id"), ids, home=north.home, store=tmp_path
+            )
+            build_visits_table(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(20)]).to_csv(
+                numbered
+            )
+            told = north.run_for_output(
+                "offer", numbered, "--as", "visits", "--without", "age", status=status
+            )
+            assert ("a different number of leading zeros" if status else "19 individuals") in told
+
+        here.change_policy("home", [north], at_home, build_asset_rule("visits", REFUSED))
+        told = institute.run_for_output("pool", PATIENTS, status=WAITS)
+        assert (f"{NORTH} has declined" in told, "not_wanted" in told) == (True, False)
+
+
+def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
+    with run_study_harness() as here:
+        at_home = 'sealed = ["health"]\n' + build_policy_toml(
+            {"*/secret_stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
+        )
+        institute, north, _ = create_pooling_study(
+            here, 'sealed = ["answers", "pooled"]\n' + build_pooling_policy("visits"), at_home
+        )
+        for member in (institute, north):
+            back_up_node(member)
+        withdraw(north, tmp_path, 1)
+        run_source_step(
+            "secret_stays",
+            build_visits_table(cardiology=40, oncology=3, urology=3),
+            home=north.home,
+            store=tmp_path,
+        )
+        offer_table(north, institute, "visits", tmp_path / "secret_stays.parquet")
+        result = institute.comity("pool", WARDS_SQL.format("visits"), "--proof", tmp_path / "proof")
+        assert [(row["ward"], row["patients"]) for row in result["rows"]] == [("cardiology", 40)]
+        command_line.run_comity("verify", tmp_path / "proof", "--roots", get_roots_path(institute))
+        assert "cardiology" in north.run_for_output("offer", "--show", result["question"])
+        assert (
+            pool_client.get_aggregates(institute.reader(), result["version"]).rows[0][0].text == "cardiology"
+        )
+        stored = read_all_files(north.home) | read_all_files(institute.home)
+        assert [name for name, data in stored.items() if b"ology" in data] == []
+        assert [
+            name for name, data in read_all_files(institute.home).items() if b"secret_stays" in data
+        ] == []
+
+        run_source_step("secret_stays", build_visits_table(east=51), home=north.home, store=tmp_path)
+        assert patients(institute, WARDS_SQL.format("visits")) == (50, 50)
+        withdraw(north, tmp_path, 11)
+        assert patients(institute, WARDS_SQL.format("visits")) == (40, 40)
+        north.comity("invalidate", "secret_stays")
+        institute.comity("pool", WARDS_SQL.format("visits"), status=WAITS)
+
+
+def test_a_table_one_of_a_sealed_cut_keeps_to_lists_in_two_studies_and_after_a_restart(tmp_path):
+    def figures(asker, *options):
+        result = asker.comity("pool", "--describe", "visits", "--wait", 30, *options)
+        assert result["cuts"][NORTH] is not None
+        return {(row["column"], row["level"], row["statistic"]): row["value"] for row in result["rows"]}
+
+    def persons(asker, *options):
+        (count,) = (value for key, value in figures(asker, *options).items() if key[2] == "persons")
+        return count
+
+    with run_study_harness() as here:
+        at_home = 'sealed = ["health"]\n' + build_policy_toml(
+            {"*/stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
+        )
+        sealed_terms = 'sealed = ["answers", "pooled"]\n' + build_pooling_policy("visits")
+        institute, north, _ = create_pooling_study(here, sealed_terms, at_home)
+        east = here.member(EAST)
+        here.create_coalition("trial", [east, north], sealed_terms)
+        for member in (institute, north, east):
+            back_up_node(member)
+        withdraw(north, tmp_path, 1)
+        run_source_step("stays", build_visits_table(east=41, cardiology=30), home=north.home, store=tmp_path)
+        for asker, coalition in ((institute, "study"), (east, "trial")):
+            offer_table(north, asker, "visits", tmp_path / "stays.parquet", "--cut", "--coalition", coalition)
+        assert persons(institute, "--proof", tmp_path / "proof") == 70
+        command_line.run_comity("verify", tmp_path / "proof", "--roots", get_roots_path(institute))
+
+        # New rows wait in both studies, and withdrawals count at once.
+        run_source_step(
+            "stays", build_visits_table(east=41, cardiology=30, oncology=20), home=north.home, store=tmp_path
+        )
+        north.stop()
+        here.start(north)
+        here.wait_until_connected(north, "trial")
+        assert persons(east) == 70
+        withdraw(north, tmp_path, 11)
+        assert persons(institute) == 60
+        assert "oncology" not in str(figures(east))
+        stored = read_all_files(north.home) | read_all_files(institute.home) | read_all_files(east.home)
+        assert [name for name, data in stored.items() if b"ology" in data] == []
+
+
+def test_two_studies_share_a_memory_and_learn_nothing_of_each_other():
+    with run_study_harness() as here:
+        institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"))
+        east = here.member(EAST)
+        here.create_coalition("trial", [east, north], build_pooling_policy("visits"))
+        file = offer_table(
+            north, institute, "visits", build_visits_table(east=40, icu=1), "--coalition", "study"
+        )
+        assert "--coalition" in north.run_for_output("offer", file, "--as", "visits", status=2)
+        offer_table(north, east, "visits", file, "--coalition", "trial")
+        assert patients(institute) == (41, 41)
+        assert east.list_records("trial", "intent", "vote", "question") == []
+        assert patients(east, f"{PATIENTS} WHERE ward = 'east'") == (37, 41)
+
+
+def runners_of(site):
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            line = (process / "cmdline").read_text()
+        except (OSError, ValueError):
+            continue
+        if "comity.steps.pooling.runner" in line and str(site.home) in line:
+            yield int(process.name)
+
+
+def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
+    with run_study_harness() as here:
+        members = institute, north, south, east = [
+            here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)
+        ]
+        here.create_coalition("study", members, build_pooling_policy("visits"))
+        offer_table(north, institute, "visits", build_visits_table(east=42, icu=1))
+        offer_table(south, institute, "visits", build_visits_table(east=20))
+        saved = back_up_node(north)
+        south.stop()
+        assert institute.comity("pool", PATIENTS, status=WAITS)["sites"] == {
+            NORTH: "answered",
+            SOUTH: "offline",
+        }
+        east.stop()
+        wait_until_truthy(lambda: "no quorum" in institute.run_for_output("pool", PATIENTS, status=WAITS))
+        here.start(east)
+        here.start(south)
+        wait_until_truthy(
+            lambda: [question["state"] for question in south.comity("offer")["questions"]] == ["ready"]
+        )
+        assert patients(institute) == (63, 63)
+
+        (runner,) = runners_of(north)
+        os.kill(runner, signal.SIGKILL)
+        in_east = f"{PATIENTS} WHERE ward = 'east'", "--sites", NORTH
+        assert patients(institute, *in_east) == (39, 43)
+
+        assert "no loss" in north.run_for_output("offer", "--accept-loss", "visits", "--yes", status=1)
+        restore_node(here, north, saved)
+        here.wait_until_connected(north, "study")
+        assert patients(institute, *in_east) == (40, 45)
+        assert "--accept-loss" in north.run_for_output("offer")
+        assert "could learn their values" in north.run_for_output(
+            "offer", "--accept-loss", "visits", status=2
+        )
+        north.comity("offer", "--accept-loss", "visits", "--yes")
+        assert patients(institute, *in_east) == (39, 43)
+        offer_table(north, institute, "visits", build_visits_table(east=43, icu=1))
+        assert patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
+        assert (
+            f"{NORTH} lost its history of earlier responses, and accepted the risk"
+            in institute.run_for_output("pool", "--tables")
+        )
+        assert [decode_body(record).forgets for record in institute.list_records("study", "offer")].count(
+            True
+        ) == 1
+
+        here.change_policy("study", members, build_pooling_policy("visits", more="zeros = true\n"))
+        wait_until_truthy(
+            lambda: "has changed since the" in institute.run_for_output("pool", PATIENTS, status=None)
+        )
+        north.comity("audit", "--coalition", "study", "--out", tmp_path / "restored", status=None)
+        assert "memory loss accepted" in (tmp_path / "restored/report.html").read_text()
+        for member in (institute, south):
+            member.comity("audit", "--out", tmp_path / member.name)
+            command_line.run_comity("verify", tmp_path / member.name)

@@ -1,0 +1,277 @@
+"""Intents and versions by asset, and the notes of a node: in both stores, after an erasure, and after an upgrade."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from structlog.testing import capture_logs
+
+from comity.attestation.authority.signing import sign_record
+from comity.node.client.list_filters import ListFilter
+from comity.node.core.crossings import compute_crossing_key
+from comity.node.run import open_sqlite_store
+from comity.node.store import state_rows
+from comity.node.store.queries import Store
+from comity.node.store.rows import FeedCursor
+from comity.node.telemetry.systemd import SystemdNotifier
+from comity.node.views import api_listings
+from comity.node.views.uses import Period, collect_asset_uses
+from comity.node.views.why import build_why_response
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
+from comity.protocol.errors import StoreError
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.identifiers import sha256
+from in_process_nodes import create_short_temp_dir
+from lineage_scenarios import obtain_permit
+from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
+from memory_store import MemoryStore
+from older_stores import downgrade_store, execute_sql
+from virtual_time_nodes import create_standalone_core
+
+A, B = f"{NORTH}/plain/a", f"{NORTH}/plain/b"
+X, Y = sha256(b"x"), sha256(b"y")
+PEER = f"spiffe://{SOUTH}/node/n1"
+
+
+@pytest.fixture(params=["memory", "sqlite"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
+    with closing(MemoryStore() if request.param == "memory" else Store(tmp_path / "store")) as made:
+        yield made
+
+
+class Work:
+    """A version of A, and a version of B that is made from it."""
+
+    def __init__(self) -> None:
+        self.world = MemoryCoalition()
+        north = self.world[NORTH]
+        self.a = north.record_materialization(obtain_permit(self.world, north.intent("plain/a")))
+        self.intent = north.intent("plain/b", inputs=(self.a.id,), run="the-second-run")
+        self.permit = obtain_permit(self.world, self.intent)
+        self.b = north.record_materialization(self.permit)
+        self.records = [record.record for record in north.holdings._execution.values()]
+        self.coalition = north.holdings.epoch.coalition
+
+    def found_in(self, store: Store) -> list[Any]:
+        return [
+            store.find_intent_ids(self.coalition, asset=B),
+            store.find_runs_by_prefix(self.coalition, "the-"),
+            [row.id for row in store.list_versions(self.coalition, B, 0, 9)],
+            [row.id for row in store.list_derived_versions(self.a.id, 0, 9)],
+            {row.id for row in store.get_by_row_numbers(store.find_reader_row_numbers([self.a.id]))},
+        ]
+
+    def all(self) -> list[Any]:
+        return [[self.intent.id], ["the-second-run"], [self.b.id], [self.b.id], {self.intent.id, self.b.id}]
+
+
+NOTHING = [[], [], [], [], set()]
+
+
+@pytest.fixture(scope="module")
+def work() -> Work:
+    return Work()
+
+
+def test_records_are_found_while_their_body_is_held(store: Store, work: Work) -> None:
+    store.put(replace(record, body_bytes=None) for record in reversed(work.records))
+    assert work.found_in(store) == NOTHING
+    with pytest.raises(KeyError), store.open_batch():  # noqa: PT012  the batch fails after its write
+        store.put(work.records)
+        raise KeyError
+    assert work.found_in(store) == NOTHING
+    store.put(work.records)
+    assert work.found_in(store) == work.all()
+    assert (
+        store.find_intent_ids(X, asset=B)
+        == store.list_versions(X, B, 0, 9)
+        == store.find_runs_by_prefix(X, "")
+        == []
+    )
+
+
+def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
+    rows = [state_rows.DatasetRow("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
+    for row in rows:
+        store.save(row)
+    assert [store.find(state_rows.DatasetRow, "production", A, day) for day in "123"] == [
+        rows[2],
+        rows[1],
+        None,
+    ]
+    assert [store.find_assets_by_dataset("file", name) for name in "xz"] == [[], [A]]
+    store.delete(state_rows.DatasetRow, "production", A, "1")
+    assert [store.find(state_rows.DatasetRow, "production", A, day) for day in "12"] == [None, rows[1]]
+
+
+@pytest.mark.mostly_slow(2)
+def test_nothing_is_forgotten_behind_newer_intents(
+    store: Store, work: Work, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.node.views.paging.SCANNED_MAX", 3)
+    monkeypatch.setattr("comity.node.views.paging.LISTED_MAX", 2)
+    north, core = work.world[NORTH], create_standalone_core(work.world, NORTH, store)
+
+    def for_days(days: str, at: int) -> Any:
+        items = tuple(OutputPartition(generation=1, partition=day) for day in days)
+        return north.intent(groups=(PartitionGroup(asset=f"{NORTH}/plain/days", items=items),), at=at)
+
+    # The later ones begin before the second day and end after it.
+    daily = [for_days("123", START), *(for_days("13", START + n) for n in range(1, 6))]
+    core.admit_records([*work.records, *daily], own=True)
+    store.put(north.intent("plain/other", at=START + 9, run=f"other-{n}") for n in range(510))
+    for name, intent in (("plain/days@2", daily[0]), ("plain/b", work.intent), ("the-seco", work.intent)):
+        assert [each["intent"]["intent"] for each in build_why_response(core, name)["intents"]] == [
+            intent.id.hex()
+        ]
+    (row,) = api_listings.list_intents(core, ListFilter(asset="plain/b")).rows
+    assert row["intent"] == work.intent.id.hex()
+    (row,) = api_listings.list_decisions(core, ListFilter(asset="plain/b")).rows
+    assert row["intent"] == work.intent.id.hex()
+    pages = [api_listings.list_intents(core, ListFilter(asset="plain/days"))]
+    while pages[-1].next:
+        pages.append(api_listings.list_intents(core, ListFilter(asset="plain/days", before=pages[-1].next)))
+    assert [row["intent"] for page in pages for row in page.rows] == [each.id.hex() for each in daily[::-1]]
+
+
+def test_a_step_that_reads_its_own_asset_has_a_result() -> None:
+    world = MemoryCoalition()
+    north, core = world[NORTH], create_standalone_core(world, NORTH)
+    first = north.record_materialization(obtain_permit(world, north.intent("plain/a")))
+    group = PartitionGroup(
+        asset=A,
+        items=(OutputPartition(generation=2, previous=first.id),),
+        inputs=(first.id,),
+        reversible=True,
+    )
+    north.record_materialization(obtain_permit(world, north.intent(groups=(group,), run="again")))
+    core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
+    (use,) = next(filter(None, collect_asset_uses(core, "plain/a", Period())))["uses"]
+    assert (use["asset"], use["steps"], use["without_result"]) == (A, 1, 0)
+
+
+def test_a_staged_result_is_no_use_of_its_own_asset(work: Work) -> None:
+    core = create_standalone_core(work.world, NORTH)
+    header = msgspec.structs.replace(work.b.header, outcome="staged")
+    core.store.put([*work.records, sign_record(header, work.b.body_bytes, work.world[NORTH].node.signer)])
+    assert next(filter(None, collect_asset_uses(core, "plain/b", Period())))["uses"] == []
+
+
+# The upgrade
+
+CROSSED = (NORTH, f"{NORTH}/elsewhere", "", 1)
+FAILURE = b'{"after":8,"at":9,"starts":["AQI="],"codes":["why"]}'
+IN_CURSORS = {
+    "verified": (X, 7),
+    "lost records": (b"i" * 16, 5),
+    f"{PEER} lost records": (b"i" * 16 + Y, 6),
+    "ballots": (b"", 4),
+    "taken back elsewhere": (b'{"%b":"revoked"}' % X.hex().encode(), 0),
+    "filed by asset": (b"", 3),
+    "openlineage sent": (b'{"records":2,"failures":9999}', 0),
+    "openlineage failures": (b"10001", 0),
+    "openlineage failure 9999": (FAILURE, 0),
+    "openlineage failure 0": (FAILURE, 0),
+    f"openlineage place production {A} a day": (b'{"namespace":"file","name":"/a"}', 0),
+    f"openlineage place production {A} ": (b'{"namespace":"file","name":"/b"}', 0),
+    f"{PEER} 2": (b"p" * 16, 1),
+}
+
+
+@pytest.fixture
+def older(tmp_path: Path, work: Work) -> Path:
+    """A store of schema 4, with all that such a store kept in other tables."""
+    path, coalition = tmp_path / "store", work.coalition
+    with closing(Store(path)) as store:
+        store.put(work.records)
+        for version in (work.a.id, sha256(pack(list(CROSSED)))):
+            store.index_under_subject(b"used" + sha256(pack([coalition, version])), work.b.id)
+        store.index_under_subject(b"asset" + X, work.b.id)
+        for name, (value, position) in IN_CURSORS.items():
+            store.set_cursor(name, coalition, FeedCursor(value, position))
+    downgrade_store(path, 4)
+    return path
+
+
+def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> None:
+    coalition = work.coalition
+    with closing(Store(older)) as store:
+        assert work.found_in(store) == work.all()
+        assert [
+            row.id for row in store.list_derived_versions(compute_crossing_key(coalition, CROSSED), 0, 9)
+        ] == [work.b.id]
+        for key, row in (
+            ([coalition], state_rows.VerifiedProgressRow(coalition, 7, X)),
+            ([coalition], state_rows.RecordLossRow(coalition, b"i" * 16, 5)),
+            ([coalition, PEER], state_rows.RecoveryProgressRow(coalition, PEER, b"i" * 16, 6, Y)),
+            ([coalition], state_rows.BallotRecoveryRow(coalition, 4)),
+            ([X], state_rows.RestoredCredentialRow(X, "revoked")),
+            ([coalition], state_rows.LineageOutboxRow(coalition, 2, 9_999, 10_001)),
+            *(
+                (
+                    [coalition, number],
+                    state_rows.StepFailureRow(coalition, number, 8, 9, pack([b"\1\2"]), pack(["why"])),
+                )
+                for number in (9_999, 10_000)
+            ),
+            (["production", A, "a day"], state_rows.DatasetRow("production", A, "a day", "file", "/a")),
+            (["production", A, ""], state_rows.DatasetRow("production", A, "", "file", "/b")),
+        ):
+            assert store.find(type(row), *key) == row
+    assert execute_sql(older, "SELECT peer FROM cursors") == [(f"{PEER} 2",)]
+    assert execute_sql(older, "SELECT DISTINCT length(subject) FROM subjects") == [(32,)]
+    assert execute_sql(older, "SELECT count(*) FROM inputs") == [(3,)]
+
+
+def dump(path: Path) -> list[Any]:
+    tables = execute_sql(path, "SELECT name FROM sqlite_master WHERE type = 'table'")
+    return [(name, execute_sql(path, f"SELECT * FROM {name}")) for (name,) in tables]
+
+
+@pytest.mark.slow
+def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work) -> None:
+    before = dump(older)
+    # With so small a cache, changed pages have reached the disk when the process is killed.
+    code = (
+        "import os, sys, pathlib; from comity.node.store import queries, upgrade; upgrade.CACHE_KIB = 1\n"
+        "queries.Store(pathlib.Path(sys.argv[1]), upgrading=lambda done: done and os.kill(os.getpid(), 9))"
+    )
+    assert subprocess.run([sys.executable, "-c", code, older], check=False).returncode == -signal.SIGKILL
+    assert older.with_name("store-wal").stat().st_size
+    assert dump(older) == before
+    with closing(Store(older)) as store:
+        assert work.found_in(store) == work.all()
+
+
+def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> None:
+    execute_sql(older, "UPDATE cursors SET incarnation = x'7b' WHERE peer = 'openlineage sent'")
+    before = dump(older)
+    with pytest.raises(StoreError, match=r"'openlineage sent'.* is corrupted"):
+        Store(older)
+    assert dump(older) == before
+
+
+def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
+    older: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.node.store.upgrade.PROGRESS_INTERVAL_S", 0)
+    with create_short_temp_dir() as place, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(place / "notify"))
+        manager.settimeout(5)
+        with capture_logs() as lines:
+            for _ in range(2):
+                open_sqlite_store(SystemdNotifier(str(place / "notify")), older).close()
+        assert manager.recv(999) == b"EXTEND_TIMEOUT_USEC=180000000\nSTATUS=upgrading store: 0%"
+    percents = [line["percent"] for line in lines if line["event"] == "store_upgrading"]
+    assert (percents[0], percents[-1], len(percents)) == (0, 100, 6)
+    assert percents == sorted(percents)

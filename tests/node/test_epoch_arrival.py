@@ -1,0 +1,97 @@
+"""A configuration version reaches a node that is starting, and a report says when it did."""
+
+from __future__ import annotations
+
+import fcntl
+import re
+import time
+from pathlib import Path
+
+import pytest
+import trio
+
+import in_process_nodes
+from api_calls import build_step_request, publish_automation_credential, run_solo_node, submit_step
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing import context
+from comity.node.startup import read_node_directory
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from command_line import CommandResult, run_comity
+from in_process_nodes import (
+    DEADLINE_S,
+    DRAFTED,
+    create_coalition,
+    create_signing_context,
+    open_node_group,
+    sign_coalition_file,
+)
+from memory_coalition import NORTH, RULES, build_policy_body
+from waiting import PollTimer
+
+pytestmark = pytest.mark.slow
+
+
+def drafted(home: NodeDirectory, path: Path) -> Path:
+    """Write the next configuration version, drafted some time ago."""
+    held = read_coalition_file(home.coalition)
+    author, policy = (
+        create_signing_context(home).load_organization_identity(None, held.coalition),
+        build_policy_body(f"{RULES}\n// New.\n"),
+    )
+    file = draft_next_epoch(held, author, DRAFTED + 1, policies=[NamedPolicy("main", policy)])
+    write_coalition_file(path, sign_coalition_file(file, home))
+    return path
+
+
+async def run(home: NodeDirectory, *words: object, status: int = 0) -> CommandResult:
+    return await trio.to_thread.run_sync(lambda: run_comity(*words, "--home", home.path, status=status))
+
+
+async def test_join_waits_for_a_node_that_has_read_its_files(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = create_coalition(place, (NORTH,))[NORTH]
+    words, read = ("coalition", "join", drafted(home, place / "next.toml")), read_node_directory(home)
+    monkeypatch.setattr(in_process_nodes, "read_node_directory", lambda _: read)
+    said: list[CommandResult] = []
+
+    async def join() -> None:
+        said.append(await run(home, *words))
+
+    with home.process_lock.open("wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        async with open_node_group() as here:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(join)
+                wait = PollTimer(DEADLINE_S)
+                while len(read_coalition_file(home.coalition).epochs) == 1:
+                    await wait.pause_async()
+                house = await here.start(home)
+            assert (await house.call_api(lambda client: client.get_coalition(), "reader"))["epoch"] == 1
+            assert "The running node is now on epoch 1." in said[0].output
+            await house.shut_down()
+        monkeypatch.setattr(context, "STARTUP_TIMEOUT_S", 0.0)
+        assert "is still starting" in (await run(home, *words, status=3)).errors
+
+
+async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones(place: Path) -> None:
+    async with run_solo_node(place) as house:
+        file = drafted(house.home, place / "next.toml")
+        await publish_automation_credential(house)
+        asked = format_utc_timestamp(int(time.time()))
+        await submit_step(house, build_step_request("plain/a"))
+        await run(house.home, "coalition", "join", file)
+        await run(
+            house.home, "audit", "--since", format_utc_timestamp(DRAFTED + 2), "--out", place / "report"
+        )
+    (event,) = (
+        e for e in run_comity("verify", place / "report", "--json").json["timeline"] if e["what"] == "rules"
+    )
+    assert event["at"] == DRAFTED + 1
+    words = r"Epoch 1 was drafted. It changes the rules. It reached this node between (\S+) and (\S+)\."
+    times = re.fullmatch(words, event["text"])
+    assert times is not None
+    assert asked <= times[1] <= times[2]

@@ -1,0 +1,170 @@
+"""What people are told of versions that were found wrong: what became of them, by whose word, and what to do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from asset_versions import materialize_version
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.client.step_schemas import CheckRequest
+from comity.node.intents.execution import verifications
+from comity.node.notify.notifications import IntentChangeDetector, capture_snapshot
+from comity.node.views import invalidated_versions, version_reports
+from comity.node.views.invalidated_versions import describe_invalidated_version, list_own_invalidated_versions
+from comity.node.views.why import build_why_response
+from comity.protocol.bodies.execution import Observation
+from invalidated_versions import (
+    A,
+    B,
+    C,
+    get_head_id,
+    get_version_state,
+    list_taint_marks,
+    materialize_chain,
+    publish_verification,
+)
+from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
+
+
+async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autojump_clock) -> None:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
+        first, second, b, c = await materialize_chain(nodes, world)
+        tellers = {name: IntentChangeDetector() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
+
+        def news(node: VirtualTimeNode) -> list[tuple[str, Any]]:
+            teller = tellers[node.name]
+            found = teller.detect_changes(
+                capture_snapshot(node.core, teller.reported_intents, teller.known_invalid)
+            )
+            return [(each.event, each.row["version"]) for each in found if "version" in each.row]
+
+        assert [news(node) for node in nodes.values()] == [[], [], [], []]
+        await publish_verification(north, second)
+        await advance_time_until(
+            lambda: (
+                list_taint_marks(institute, b)
+                and list_taint_marks(south, c)
+                and get_head_id(north, A) == first
+            )
+        )
+        ((event, told),) = news(north)
+        assert (event, told["state"], told["actuation"]) == ("taken_back", "rolled_back", second.hex())
+        assert told["stands"] == {"actuation": first.hex(), "generation": 1}
+        assert [cause["message"] for cause in told["causes"]] == [
+            f"{NORTH} reported that it failed verification (row_count_wrong)"
+        ]
+        assert told["deed"].startswith("Fix the error")
+        for node, version, source in ((institute, b, f"{A}, generation 2"), (south, c, f"{B}, generation 1")):
+            ((event, told),) = news(node)
+            assert (event, told["state"], told["actuation"]) == ("marked", "marked", version.hex())
+            assert told["causes"][0]["parameters"]["input"] == source
+        assert [news(node) for node in nodes.values()] == [[], [], [], []]
+
+        # The same, asked for by whoever looks.
+        said = build_why_response(north.core, A)
+        assert (said["actuation"], said["wrong"]["actuation"]) == (first.hex(), second.hex())
+        states = {row["record"]: row["state"] for each in said["intents"] for row in each["work"]}
+        assert (states[first.hex()], states[second.hex()]) == ("promoted", "rolled_back")
+        assert build_why_response(south.core, C)["wrong"]["state"] == "marked"
+
+        # A look at how things stand counts each until it was made anew.
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+            ("rolled_back", True)
+        ]
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(south.core)] == [
+            ("marked", True)
+        ]
+        await materialize_version(north, world, "plain/a", run="3")
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+            ("rolled_back", False)
+        ]
+        made: Any = north.core.record_set.get(second)
+        anew: Any = describe_invalidated_version(north.core, made)
+        assert (anew["stands"]["generation"], anew["deed"]) == (
+            3,
+            "A newer version has replaced it. No action is needed.",
+        )
+
+
+@pytest.mark.slow
+async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock) -> None:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north = nodes[NORTH]
+        a = await materialize_version(north, world, "plain/a")
+        assert build_why_response(north.core, A)["wrong"] is None
+        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
+        await north.service.call(lambda: verifications.record_check_result(north.core, form))
+        told = build_why_response(north.core, A)["wrong"]
+        assert (told["state"], told["causes"][0]["message"]) == (
+            "barred",
+            f"{NORTH} reported that the check rows_there failed",
+        )
+        assert list_own_invalidated_versions(north.core) == []
+        await publish_verification(north, a)
+        await advance_time_until(lambda: get_version_state(north, a) == "quarantined")
+        told = build_why_response(north.core, A)["wrong"]
+        assert (told["state"], told["stands"]) == ("quarantined", None)
+        assert {cause["code"] for cause in told["causes"]} == {"observation_failed", "verification_failed"}
+
+
+async def mark(
+    node: VirtualTimeNode, version: bytes, outcome: str = "disputed", later: int = 0, **words: Any
+) -> bytes:
+    """Have a node say that what a version was made from was found wrong, or another thing."""
+    body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **words})
+    at, author = node.core.clock.now() + later, node.core.identity.signing_identity
+    record = author.create_record("observation", body, at, subject=(version,), outcome=outcome)
+    await node.service.call(lambda: node.core.publish([record]))
+    return record.id
+
+
+async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(autojump_clock) -> None:
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north, south = nodes[NORTH], nodes[SOUTH]
+        a = await materialize_version(north, world, "plain/a")
+        await until_held(north, await mark(south, a))
+        assert list_own_invalidated_versions(north.core) == []
+        own = await mark(north, a)
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+        await north.service.call(lambda: verifications.withdraw_report(north.core, own))
+        assert list_own_invalidated_versions(north.core) == []
+
+
+async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither by speaking against the mark, nor by more marks than anybody looks at."""
+    monkeypatch.setattr(invalidated_versions, "REPORTS_EXAMINED_MAX", 4)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north, south = nodes[NORTH], nodes[SOUTH]
+        a = await materialize_version(north, world, "plain/a")
+        own = await mark(north, a)
+        await advance_time_until(lambda: own in south.core.record_set.state)
+        await until_held(north, await mark(south, own))
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+        for number in range(5):
+            await until_held(north, await mark(south, a, number=number))
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+
+
+async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(version_reports, "REPORTS_MAX", 2)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(world) as nodes:
+        north = nodes[NORTH]
+        a = await materialize_version(north, world, "plain/a")
+        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
+        await north.service.call(lambda: verifications.record_check_result(north.core, form))
+        for later in (1, 2, 3):
+            await mark(north, a, "passed", later)
+        assert build_why_response(north.core, A)["wrong"]["state"] == "barred"
+
+
+async def until_held(node: VirtualTimeNode, record: bytes) -> None:
+    await advance_time_until(lambda: record in node.core.record_set.state)

@@ -1,0 +1,58 @@
+"""The numbers behind the page's chart: permits of each day are read once, and counted right when others arrive late."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio.testing
+from msgspec.structs import replace
+
+from comity.node.core.core import CoalitionCore
+from comity.node.store.rows import DAY_S
+from comity.node.web_ui import daily_decisions
+from comity.node.web_ui.daily_decisions import DailyDecisionCounter
+from comity.protocol.bodies.outcome import OutcomeKind
+from comity.protocol.serialization.envelope import SignedRecord
+from core_steps import build_step_request, submit_and_wait
+from memory_coalition import NORTH, MemoryCoalition
+from virtual_time_nodes import run_virtual_nodes
+
+
+def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int]]:
+    """The permits, and those for a part, of the days that have any. The oldest day is the first."""
+    for _ in days.read_new_permits(core):
+        pass
+    return [(row["permits"], row["parts"]) for row in days.build_chart_data(core)["days"] if row["permits"]]
+
+
+async def test_permits_for_a_part_are_counted_by_day(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(daily_decisions, "PERMITS_PER_REQUEST", 4)
+    world = MemoryCoalition()
+    async with run_virtual_nodes(world) as nodes:
+        north = nodes[NORTH]
+        await submit_and_wait(north, world, build_step_request("plain/a"))
+        (first,) = north.store.find_by_kind("permit")
+        held: Any = north.core.record_set.get(first.id)
+        part = replace(held.body, claims=(replace(held.body.claims[0], mode=OutcomeKind.RESTRICT),))
+
+        def permit(body: Any, at: int) -> SignedRecord:
+            return world[NORTH].node.create_record(
+                "permit", replace(body, t=at), at, subject=first.header.subject
+            )
+
+        now, days = first.header.at, DailyDecisionCounter()
+        assert told(days, north.core) == [(1, 0)]
+        north.store.put([permit(part, now + 1), permit(held.body, now + 2)])
+        assert told(days, north.core) == [(3, 1)]
+        # One arrives late, and is older than those that were read.
+        north.store.put([permit(part, now - 1), permit(held.body, now + 3)])
+        assert told(days, north.core) == [(5, 2)]
+        north.store.put([permit(part, now - DAY_S * day - n) for day in (1, 2) for n in range(5)])
+        # One request reads the permits of some days only, and says so.
+        assert told(days, north.core) == [(5, 0), (5, 5), (5, 2)]
+        assert days.build_chart_data(north.core)["parts_since"] == (now // DAY_S - 1) * DAY_S
+        assert told(days, north.core) == [(5, 5), (5, 5), (5, 2)]
+        assert days.build_chart_data(north.core)["parts_since"] == 0

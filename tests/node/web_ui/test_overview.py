@@ -1,0 +1,100 @@
+"""The data of the first page: classes, exits and refusals are those that records show."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from comity.attestation.state_machines.releases import sign_copy_record
+from comity.node.core.core import CoalitionCore
+from comity.node.store.rows import DAY_S
+from comity.node.web_ui import overview
+from comity.node.web_ui.overview import OverviewBuilder
+from comity.protocol.bodies.execution import MaterializationRecord, OutputPartition, PartitionGroup, Start
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
+from lineage_scenarios import (
+    build_crossing_input,
+    copy_execution_records,
+    materialize_released_asset,
+    obtain_permit,
+)
+from memory_coalition import ENGINE, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+from virtual_time_nodes import create_standalone_core
+
+
+def shown(first: OverviewBuilder, core: CoalitionCore, world: MemoryCoalition, *members: str) -> Any:
+    """The answer, after the core has got the records of some members."""
+    for name in members:
+        assert not core.admit_records(
+            [each.record for each in world[name].holdings._execution.values()]
+        ).rejected
+    return next(filter(None, first.compute_overview(core)))
+
+
+def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.views.outflow.BATCH_SIZE", 2)
+    monkeypatch.setattr("virtual_time_nodes.ENGINES", {ENGINE: Edition.THIRD})
+    world, first = MemoryCoalition(FOUR_MEMBERS, edition=Edition.THIRD), OverviewBuilder()
+    north, institute, core = world[NORTH], world[INSTITUTE], create_standalone_core(world, NORTH)
+
+    def group(name: str, **more: Any) -> PartitionGroup:
+        return PartitionGroup(asset=f"{NORTH}/{name}", items=(OutputPartition(generation=1),), **more)
+
+    def begin(*groups: PartitionGroup) -> None:
+        """Make the first of some permitted outputs. A node's start names its permit."""
+        permit = obtain_permit(world, north.intent(groups=groups))
+        start = north.holdings.get(
+            decode_body(north.record_materialization(permit), MaterializationRecord).start, Start
+        )
+        assert start is not None
+        north.holdings.admit([north.node.create_record("start", start.body, START, subject=(permit.id,))])
+
+    def left(overview: Any) -> list[tuple[str, ...]]:
+        return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in overview["left"])
+
+    table = materialize_released_asset(world, NORTH)
+    letters = group("plain/letters", columns=("email", "name", "text"), external_effect=True)
+    begin(letters, group("plain/unsent", external_effect=True))
+    begin(group("plain/in", crossings=(build_crossing_input(NORTH),)))
+    core.admit_records([sign_copy_record(north.node, table, INSTITUTE, START - 31 * DAY_S)])
+    said = shown(first, core, world, NORTH)
+    # Partners get only the records of data that cross into their coalition.
+    own = [("effect", "plain/letters", "")]
+    assert left(said) == own
+    assert [
+        (e["asset"].partition("/")[2], e["classes"], e["guessed"], e["columns"]) for e in said["assets"]
+    ] == [
+        ("plain/letters", ["plain"], ["email", "name"], 3),
+        ("patients", ["health"], [], 0),
+        ("plain/in", ["plain"], [], 0),
+        ("released", ["released"], [], 5),
+    ]
+
+    copy_execution_records(world, NORTH, INSTITUTE)
+    copy_execution_records(world, NORTH, SOUTH)
+    obtain_permit(world, institute.intent("plain/pool", inputs=(table.id,)))
+    refused = world.decide(world[SOUTH].intent("forbidden/x", inputs=(table.id,)))
+    # Only the writer's own record is that of a copy.
+    core.admit_records(
+        [
+            sign_copy_record(north.node, table, SOUTH, START),
+            sign_copy_record(institute.node, table, INSTITUTE, START),
+        ]
+    )
+    said = shown(first, core, world, INSTITUTE, SOUTH)
+    assert left(said) == [("copy", "released", SOUTH), *own, ("use", "released", INSTITUTE)]
+    ((refusal,), count) = said["refused"], said["refused_count"]
+    assert (refusal["decision"], count) == (refused.refusal.id.hex(), 1)
+    assert [each["code"] for each in refusal["causes"]] == ["forbidden_class"]
+
+    # Columns with a class come first, also in a list that is cut.
+    second = PartitionGroup(
+        asset=f"{NORTH}/released", columns=("inst", "time"), items=(OutputPartition(2, previous=table.id),)
+    )
+    north.record_materialization(obtain_permit(world, north.intent(groups=(second,), run="run-2")))
+    monkeypatch.setattr(overview, "LISTED_MAX", 1)
+    said = shown(first, core, world, NORTH)
+    assert [each["classed"] for each in said["assets"]] == [{"inst": ["quasi_identifier"]}]
+    assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 3)

@@ -1,0 +1,33 @@
+"""The node's health on the first page, in a real browser."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.node.clock import DAY_S
+from comity.node.node_dir.worker_tokens import issue_worker_token
+from comity.node.signing.context import now
+from in_process_nodes import create_coalition, run_connected_nodes
+from memory_coalition import NORTH
+from web_ui_actions import enable_web_ui, log_in, navigate_to
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+
+
+async def test_something_that_has_ended_stays_a_problem_with_its_command(place, screen):
+    homes = create_coalition(place, (NORTH,))
+    enable_web_ui(homes[NORTH])
+    issue_worker_token(
+        homes[NORTH], "etl-1", ("*/**",), "production", now() - 200 * DAY_S, now() - 100 * DAY_S
+    )
+    async with run_connected_nodes(homes) as houses:
+        await log_in(screen, houses[NORTH], "reader")
+
+        def overview(page):
+            navigate_to(page, "Overview")
+            page.get_by_text("the token for worker etl-1 expired on").wait_for()
+            return page.inner_text("main")
+
+        text = await screen.run_in_first_tab(overview)
+    assert "comity renew " in text
+    assert "healthy" not in text

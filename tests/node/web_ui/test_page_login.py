@@ -1,0 +1,481 @@
+"""Logins at an OpenID Connect provider: who gets the page, for how long, and what the settings must say."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import sys
+import time
+import urllib.request
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+import trio
+from joserfc import jwt
+from joserfc.jwk import OctKey
+from playwright.sync_api import Page
+from structlog.testing import capture_logs
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from accessibility import find_accessibility_violations
+from api_calls import publish_automation_credential
+from browser import SharedBrowser
+from comity.node.client.problems import RequestRefusedError
+from comity.node.node_dir.config import GOOGLE_ISSUER, Config, read_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.oidc_client import RESPONSE_BYTES_MAX, OidcProvider, ProviderError
+from comity.node.node_dir.private_files import write_file
+from comity.node.web_ui.login_flow import THREADS_MAX, TICKET_S, OidcLoginFlow
+from comity.node.web_ui.sessions import (
+    HOUR_S,
+    PROVIDER_SESSIONS_MAX,
+    SESSIONS_PER_USER_MAX,
+    Session,
+    SessionStore,
+)
+from comity.protocol.errors import ConfigError
+from command_line import run_comity
+from in_process_nodes import create_coalition, run_connected_nodes
+from login_providers import SECRET, FakeOidcProvider, generate_key, run_fake_provider, run_real_provider
+from memory_coalition import NORTH
+from nginx import run_nginx
+from ports import find_free_ports
+from proxies import run_proxy, use_proxy_environment, write_self_signed_certificate
+from system_tools import ROOT
+from web_ui_actions import (
+    approve_open_intent,
+    enable_web_ui,
+    open_intent,
+    set_up_officer,
+    submit_deferred_step,
+)
+
+HOST = "comity.clinic.example"
+ORIGIN = f"https://{HOST}"
+RECHECK_S = 300
+LOGIN: dict[str, Any] = {"login_client_id": "comity", "login_groups": ("officers",)}
+
+
+def settings(issuer: str, **changes: Any) -> Config:
+    given = {"page_listen": "127.0.0.1:8410", "login_issuer": issuer, **LOGIN, **changes}
+    return Config(NORTH, f"spiffe://{NORTH}/node/n1", **given)
+
+
+def with_login(home: NodeDirectory, issuer: str, listen: str = "127.0.0.1:8410", **changes: Any) -> None:
+    write_file(home.path / "client", SECRET.encode())
+    enable_web_ui(home, listen, login_issuer=issuer, login_secret_file="client", **LOGIN, **changes)
+
+
+@pytest.fixture
+def small() -> Iterator[FakeOidcProvider]:
+    with run_fake_provider() as provider:
+        yield provider
+
+
+@dataclass
+class Desk:
+    """The logins of a page, with a clock that moves only when the test says so."""
+
+    logins: OidcLoginFlow
+    sessions: SessionStore
+    clock: MockClock
+
+    async def begin(self) -> tuple[str, dict[str, str]]:
+        said = await self.logins.begin(ORIGIN, silent=False)
+        return said["ticket"], dict(parse_qsl(urlsplit(said["url"]).query))
+
+    async def log_in(self) -> Session:
+        ticket, asked = await self.begin()
+        return await self.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
+
+    async def after(self, seconds: float, condition: Callable[[], Any] = lambda: True) -> None:
+        await wait_all_tasks_blocked()
+        self.clock.jump(seconds)
+        await until(condition)
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    limit = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < limit
+        await trio.to_thread.run_sync(time.monotonic)
+
+
+@asynccontextmanager
+async def desk(small: FakeOidcProvider, clock: MockClock, **changes: Any) -> AsyncGenerator[Desk]:
+    sessions = SessionStore(trio.current_time, hours=1)
+    async with trio.open_nursery() as nursery:
+        yield Desk(
+            OidcLoginFlow(OidcProvider(Path(), settings(small.issuer, **changes)), sessions, nursery),
+            sessions,
+            clock,
+        )
+        nursery.cancel_scope.cancel()
+
+
+# Tokens
+
+
+def unsigned(claims: dict[str, Any]) -> str:
+    parts = (base64.urlsafe_b64encode(json.dumps(each).encode()) for each in ({"alg": "none"}, claims))
+    return ".".join(each.rstrip(b"=").decode() for each in parts) + "."
+
+
+def test_only_a_valid_id_token_logs_in(small: FakeOidcProvider) -> None:
+    provider = OidcProvider(Path(), settings(small.issuer))
+    kid, shared = small.key.kid, OctKey.import_key(small.key.as_dict(private=False)["x"])
+    bad: list[tuple[str, Any, str]] = [
+        ("claims", {"iss": "https://other.example"}, "iss"),
+        ("claims", {"aud": "other"}, "aud"),
+        ("claims", {"aud": ["comity", "other"]}, "azp"),
+        ("claims", {"azp": "other"}, "azp"),
+        ("claims", {"exp": int(time.time()) - 120}, "expired"),
+        ("claims", {"nonce": "other"}, "nonce"),
+        *(("claims", {name: None}, name) for name in ("iss", "aud", "sub", "exp", "nonce")),
+        ("claims", {"sub": ""}, "sub"),
+        ("sign", unsigned, "ID token is invalid"),
+        ("sign", lambda claims: jwt.encode({"alg": "HS256", "kid": kid}, claims, shared), "Algorithm"),
+        (
+            "sign",
+            lambda claims: jwt.encode({"alg": "ES256", "kid": kid}, claims, generate_key()),
+            "BadSignature",
+        ),
+        ("tokens", {"id_token": "no.token.here"}, "ID token is invalid"),
+        ("tokens", {"id_token": None}, "did not return an ID token"),
+        ("tokens", {"more": "x" * RESPONSE_BYTES_MAX}, "not a valid OpenID Connect response"),
+    ]
+    for name, value, why in bad:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(small, name, value)
+            with pytest.raises(ProviderError, match=why):
+                provider.log_in("nonce", "verifier", ORIGIN, "nonce")
+    person = provider.log_in("nonce", "verifier", ORIGIN, "nonce")
+    assert person.subject == "anna"
+    small.key, small.claims = generate_key(), {"aud": ["comity", "other"], "azp": "comity"}
+    provider.recheck_access(person)
+    small.claims = {"sub": "ben"}
+    with pytest.raises(ProviderError, match="sub"):
+        provider.recheck_access(person)
+
+
+async def test_only_people_whom_the_settings_name_get_in(
+    small: FakeOidcProvider, mock_clock: MockClock
+) -> None:
+    listed = {"login_groups": (), "login_subjects": ("ben", "anna@clinic.example")}
+    cases: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any], bool]] = [
+        ({}, {"groups": ["nurses", "officers"]}, {}, True),
+        ({}, {"groups": "no officers"}, {}, False),
+        ({}, {"groups": []}, {"groups": ["officers"]}, False),
+        ({}, {"groups": None}, {}, False),
+        ({}, {"groups": None}, {"groups": ["officers"]}, True),
+        ({}, {"groups": None}, {"groups": ["officers"], "sub": "ben"}, False),
+        ({"login_groups_claim": "hd"}, {"hd": "officers", "groups": None}, {}, True),
+        (listed, {"email": "anna@clinic.example"}, {}, False),
+        (listed, {"sub": "ben"}, {}, True),
+        ({"login_groups": (), "login_everybody": True}, {"groups": None}, {}, True),
+    ]
+    for changes, small.claims, user, gets_in in cases:
+        small.user = {"sub": "anna"} | user
+        async with desk(small, mock_clock, **changes) as here:
+            try:
+                session = await here.log_in()
+            except RequestRefusedError:
+                session = None
+            assert (session is not None) == gets_in, (changes, small.claims, user)
+
+
+async def test_a_person_in_too_many_groups_is_told_why(
+    small: FakeOidcProvider, mock_clock: MockClock
+) -> None:
+    small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
+    async with desk(small, mock_clock) as here:
+        with pytest.raises(RequestRefusedError, match="omitted the groups"):
+            await here.log_in()
+        small.user |= {"groups": ["officers"]}
+        assert await here.log_in()
+
+
+def test_the_request_suits_the_provider(small: FakeOidcProvider) -> None:
+    provider = OidcProvider(Path(), settings(small.issuer))
+    assert "scope=openid+profile+offline_access" in provider.build_login_url({})
+    small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
+    assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.build_login_url({}))
+    for small.metadata, why in (
+        ({"issuer": "https://other.example"}, "issuer as 'https://other.example'"),
+        ({"authorization_endpoint": "javascript:alert(1)"}, "lists an invalid endpoint"),
+    ):
+        with pytest.raises(ProviderError, match=why):
+            provider.build_login_url({})
+
+
+@pytest.mark.slow
+def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place: Path) -> None:
+    with (
+        run_fake_provider("login.example", place) as small,
+        run_proxy({"login.example:443": small.port}) as way,
+    ):
+        provider = OidcProvider(Path(), settings(small.issuer))
+        with use_proxy_environment(way.url), pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"):
+            provider.discover_endpoints()
+        with use_proxy_environment(way.url, SSL_CERT_FILE=str(small.certificate)):
+            assert provider.log_in("nonce", "verifier", ORIGIN, "nonce").subject == "anna"
+
+
+# Sessions
+
+
+async def test_a_login_ends_only_in_the_browser_that_began_it(
+    small: FakeOidcProvider, mock_clock: MockClock
+) -> None:
+    async with desk(small, mock_clock) as here:
+        (ticket, asked), (other, _) = await here.begin(), await here.begin()
+        assert (asked["redirect_uri"], asked["code_challenge_method"]) == (f"{ORIGIN}/login", "S256")
+        for origin, held in (
+            (ORIGIN, other),
+            (ORIGIN, ""),
+            (ORIGIN, f"9{ticket}"),
+            ("http://localhost", ticket),
+        ):
+            with pytest.raises(RequestRefusedError, match="was not started from this web UI"):
+                await here.logins.finish(origin, held, asked["state"], asked["nonce"])
+        await here.after(TICKET_S + 1)
+        with pytest.raises(RequestRefusedError, match="has expired"):
+            await here.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
+        assert small.forms == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"refusal": (400, "invalid_grant")},
+        {"claims": {"groups": ["nurses"]}},
+        {"tokens": {"id_token": None}},
+    ],
+    ids=["disabled", "left the group", "left the group, without an ID token"],
+)
+async def test_a_person_whom_the_provider_refuses_loses_the_session(
+    small: FakeOidcProvider, mock_clock: MockClock, change: dict[str, Any]
+) -> None:
+    async with desk(small, mock_clock) as here:
+        session = await here.log_in()
+        for _ in range(2):
+            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
+        assert [form.get("refresh_token") for form in small.forms] == [None, "refresh 1", "refresh 2"]
+        vars(small).update(change)
+        await here.after(RECHECK_S / 2, lambda: here.sessions.find(session.cookie, session.key) is None)
+
+
+async def test_a_session_outlasts_a_short_failure_of_the_provider_and_no_long_one(
+    small: FakeOidcProvider, mock_clock: MockClock
+) -> None:
+    async with desk(small, mock_clock) as here:
+        session = await here.log_in()
+        with capture_logs() as lines:
+            small.refusal = (503, "temporarily_unavailable")
+            await here.after(RECHECK_S / 2, lambda: len(lines) == 1)
+            small.refusal = None
+            await here.after(RECHECK_S / 4, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
+            small.refusal = (503, "temporarily_unavailable")
+            await here.after(RECHECK_S - 1, lambda: len(lines) == 2)
+        assert here.sessions.get_seconds_left(session) == 1
+        await here.after(1)
+        assert here.sessions.find(session.cookie, session.key) is None
+        assert SECRET not in str(lines)
+
+
+@pytest.mark.slow
+async def test_logins_that_wait_hold_up_no_recheck(small: FakeOidcProvider, mock_clock: MockClock) -> None:
+    async with desk(small, mock_clock) as here:
+        session = await here.log_in()
+        ticket, asked = await here.begin()
+        small.takes_codes.clear()
+        async with trio.open_nursery() as nursery:
+            for _ in range(THREADS_MAX):
+                nursery.start_soon(here.logins.finish, ORIGIN, ticket, asked["state"], asked["nonce"])
+            await until(lambda: len(small.forms) > THREADS_MAX)
+            with pytest.raises(RequestRefusedError, match="Too many"):
+                await here.begin()
+            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
+            small.takes_codes.set()
+
+
+@pytest.mark.slow
+def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
+    held = SessionStore(lambda: 0.0, hours=1)
+    link, other = (
+        held.redeem_login_code(held.create_login_code("operator")),
+        held.open_provider_session("ben", 2 * HOUR_S),
+    )
+    own = [held.open_provider_session("anna", 1.0) for _ in range(SESSIONS_PER_USER_MAX + 1)]
+    assert [held.get_seconds_left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
+    held.set_expiry(own[0], 1.0)
+    assert not held.get_seconds_left(own[0])
+    for number in range(PROVIDER_SESSIONS_MAX):
+        held.open_provider_session(str(number), 1.0)
+    assert link is not None
+    assert (held.get_seconds_left(other), held.get_seconds_left(link)) == (0.0, HOUR_S)
+
+
+# Settings
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"login_groups": ()}, "specify who may log in"),
+        ({"login_everybody": True}, "specify who may log in"),
+        ({"login_client_id": ""}, "client_id"),
+        ({"page_listen": ""}, "login requires the web UI"),
+        ({"login_issuer": "http://login.example"}, "use https"),
+        ({"login_groups_claim": "email"}, "email addresses"),
+        (
+            {"login_issuer": GOOGLE_ISSUER, "login_groups": (), "login_everybody": True},
+            "anyone with a Google account",
+        ),
+    ],
+)
+def test_settings_that_let_in_too_many_or_nobody_are_refused(changes: dict[str, Any], why: str) -> None:
+    with pytest.raises(ConfigError, match=why):
+        settings("https://login.example", **changes)
+
+
+def test_check_and_doctor_ask_the_provider(small: FakeOidcProvider, place: Path) -> None:
+    home = create_coalition(place, (NORTH,))[NORTH]
+    with_login(home, small.issuer)
+
+    def finding() -> tuple[str, str]:
+        said = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
+        return next(
+            (each["verdict"], each["sentence"]) for each in said["checks"] if each["check"] == "login"
+        )
+
+    small.refusal = (400, "invalid_grant")
+    assert finding() == (
+        "ok",
+        (
+            f"The login provider {small.issuer} is responding. Users who are disabled at the provider lose access"
+            " to the web UI within 300 seconds."
+        ),
+    )
+    small.refusal = (401, "invalid_client")
+    (warning,) = run_comity("config", "check", "--home", home.path, "--json").json["warnings"]
+    assert "Check `client_id` and `secret_file`" in warning
+    assert SECRET not in warning
+    assert finding()[0] == "warning"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "joserfc", None)
+        assert finding() == (
+            "wrong",
+            "The [login] settings require the joserfc package. Install Comity with the `node` extra.",
+        )
+
+
+@pytest.mark.slow
+def test_a_backup_holds_no_client_secret_and_names_no_other_file_as_one(place: Path) -> None:
+    home = create_coalition(place, (NORTH,))[NORTH]
+    with_login(home, "https://login.example")
+    run_comity("node", "backup", place / "backup", "--home", home.path)
+    assert SECRET.encode() not in (place / "backup").read_bytes()
+    run_comity(
+        "node",
+        "restore",
+        place / "backup",
+        place / "new",
+        "--organization-key",
+        home.get_key_path("organization"),
+    )
+    assert read_config(NodeDirectory(place / "new").config).login_secret_file == "login.secret"
+
+
+# The real provider, and a real browser
+
+
+async def fetch(url: str) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    await trio.to_thread.run_sync(lambda: opener.open(url, timeout=60).close())
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("browser")
+async def test_an_officer_logs_in_approves_and_is_disabled(
+    place: Path, at: SharedBrowser, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind the manual's nginx. The provider is another site, and states groups only in its user information."""
+    mock_clock.rate = 1.0
+    monkeypatch.setattr("comity.node.web_ui.events.HEARTBEAT_S", 0.2)
+    page_port, port = find_free_ports(2)
+    server = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/operate.md").read_text(), re.DOTALL)[0]
+    server = server.replace("8410", str(page_port)).replace("listen 443", f"listen 127.0.0.1:{port}")
+    server = re.sub(
+        r"(ssl_certificate(?:_key)?) .*;", rf"\1 {write_self_signed_certificate(place, HOST)};", server
+    )
+    homes = create_coalition(place, (NORTH,))
+    with (
+        run_real_provider(f"{ORIGIN}/login") as issuer,
+        run_nginx(server, place),
+        run_proxy({f"{HOST}:443": port}) as out,
+    ):
+        with_login(homes[NORTH], issuer, f"127.0.0.1:{page_port}", page_address=ORIGIN)
+        OidcProvider(homes[NORTH].path, read_config(homes[NORTH].config)).check_client_config()
+        route = {"server": out.url.replace("user:p%40ss@", ""), "bypass": "127.0.0.1"}
+        async with run_connected_nodes(homes) as houses:
+            north = houses[NORTH]
+            await publish_automation_credential(north)
+            asked = await submit_deferred_step(north)
+            with at.open_session(ignore_https_errors=True, proxy=route) as screen, capture_logs() as lines:
+
+                def log_in(page: Page) -> None:
+                    page.goto(ORIGIN)
+                    page.locator("#login").wait_for()
+                    assert find_accessibility_violations(page) == []
+                    page.locator("#login").click()
+                    page.locator("#anna").click()
+                    page.locator("h1", has_text="Overview").wait_for()
+
+                def begin_to_decline(page: Page) -> None:
+                    open_intent(page, asked.intent)
+                    page.locator("#decline").click()
+                    page.locator("#reason").fill("half a reas")
+                    page.evaluate("window.loaded = 'once'")
+
+                await screen.run_in_first_tab(log_in)
+                await set_up_officer(screen, north, place)
+                await screen.run_in_first_tab(begin_to_decline)
+                assert screen.errors == []
+                # Without a refresh token, the browser goes to the provider and comes back to its draft.
+                mock_clock.jump(RECHECK_S)
+                await screen.run_in_first_tab(lambda page: page.wait_for_function("() => !window.loaded"))
+                assert (
+                    await screen.run_in_first_tab(lambda page: page.locator("#reason").input_value())
+                    == "half a reas"
+                )
+                mock_clock.jump(RECHECK_S / 2)
+                await fetch(f"{issuer}/refreshed")
+                await screen.run_in_first_tab(lambda page: page.locator("#back").click())
+                await screen.run_in_first_tab(approve_open_intent)
+                assert (
+                    await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
+                ).outcome == "execute"
+
+                await fetch(f"{issuer}/disable?sub=anna")
+                mock_clock.jump(RECHECK_S / 2)
+                # The open page goes to the provider by itself, which answers with an error page.
+                await screen.run_in_first_tab(lambda page: page.wait_for_url(re.compile(f"^{issuer}/auth")))
+                await screen.run_in_first_tab(lambda page: page.goto(ORIGIN))
+                assert (
+                    await screen.run_in_first_tab(lambda page: page.locator("h1").inner_text())
+                    == "Signed out"
+                )
+
+                link = (await north.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
+                await screen.run_in_first_tab(lambda page: page.goto(link))
+                await screen.run_in_first_tab(lambda page: page.locator("h1", has_text="Overview").wait_for())
+    logins = [(each["issuer"], each["subject"]) for each in lines if each["event"] == "page_login"]
+    assert logins == [(issuer, "anna")] * 2
+    assert SECRET not in str(lines)

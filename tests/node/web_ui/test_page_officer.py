@@ -1,0 +1,159 @@
+"""A stopped write, the menu on a laptop, and the download of a report, in a real browser."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from zipfile import ZipFile
+
+import pandas as pd
+import pytest
+import trio
+from playwright.sync_api import Page
+
+import comity
+from accessibility import PHONE_SCREENS, find_accessibility_violations
+from api_calls import build_step_request, materialize_output, publish_automation_credential, submit_step
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.web_ui import reports
+from comity.protocol.bodies.governance import AssetRule, Export
+from command_line import run_comity as command
+from in_process_nodes import create_coalition, run_connected_nodes
+from memory_coalition import NORTH, build_policy_body
+from study_coalitions import build_policy_toml, run_study_harness
+from web_ui_actions import enable_web_ui, expand_all_sections, log_in, navigate_to
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+ADDRESS = "ada@mail.example"
+MENU = """() => {
+  const boxes = [...document.querySelectorAll("header .name, nav > *")].map((part) => part.getBoundingClientRect());
+  const shown = boxes.filter((box) => box.width);
+  const isOneLine = Math.max(...shown.map((box) => box.top)) < Math.min(...shown.map((box) => box.bottom));
+  return [isOneLine, shown.every((box) => box.left >= 0 && box.right <= innerWidth && box.height < 50)];
+}"""
+FULL_MENU = """() => {
+  const choice = document.getElementById("coalition");
+  choice.replaceChildren(new Option("survival-study-of-the-northern-clinics (12 waiting)"));
+  choice.hidden = document.getElementById("to-questions").hidden = false;
+  document.getElementById("count").textContent = "12 for you";
+}"""
+ASK = """async (forms) => {
+  const { file } = await import("/files/server.js");
+  return Promise.all(forms.map((form) => file("/api/reports", form).then((zip) => zip.type, (error) => error.code)));
+}"""
+
+
+async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, screen) -> None:
+    entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("time",))),)
+    homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
+    enable_web_ui(homes[NORTH])
+
+    def write() -> None:
+        store, home = comity.Files(place / "stored"), homes[NORTH].path
+        with comity.step(outputs=["closed"], purpose="survival_study", store=store, home=home) as work:
+            work.write("closed", pd.DataFrame({"time": [ADDRESS]}))
+
+    def read(page: Page) -> str:
+        page.evaluate("location.hash = '#/why/closed'")
+        page.locator("main", has_text="started, attempt 1").wait_for()
+        expand_all_sections(page)
+        return page.inner_text("main")
+
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        with pytest.raises(comity.WriteRefused):
+            await trio.to_thread.run_sync(write)
+        await log_in(screen, houses[NORTH], "reader")
+        text = await screen.run_in_first_tab(read)
+        assert "column `time` contains 1 email address" in text
+        assert "Who can fix it" in text
+        assert "No result was recorded, because the step was stopped" in text
+        assert ADDRESS not in await screen.run_in_first_tab(lambda page: page.content())
+        assert screen.errors == []
+
+
+async def test_the_menu_has_one_line_on_a_laptop(screen, alone) -> None:
+    await log_in(screen, alone)
+
+    def measure(page: Page) -> list[list[bool]]:
+        page.set_viewport_size({"width": 1_280, "height": 720})
+        plain = page.evaluate(MENU)
+        page.evaluate(FULL_MENU)
+        return [plain, page.evaluate(MENU)]
+
+    assert await screen.run_in_first_tab(measure) == [[True, True], [True, True]]
+
+
+async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, alone, monkeypatch) -> None:
+    await publish_automation_credential(alone)
+    await materialize_output(
+        alone, await submit_step(alone, build_step_request("patients", purpose="survival_study")), b"rows"
+    )
+    await log_in(screen, alone, "reader")
+    zipped, today = place / "report.zip", datetime.now(UTC).date().isoformat()
+    period = {"since": today, "until": today}
+
+    def download(page: Page) -> None:
+        navigate_to(page, "Decisions")
+        page.click("#to-report")
+        with page.expect_download() as started:
+            page.click("#report")
+            page.locator("#outcome", has_text="is generating the report").wait_for()
+        started.value.save_as(zipped)
+
+    await screen.run_in_first_tab(download)
+    verified = await trio.to_thread.run_sync(command, "verify", zipped, "--roots", alone.home.roots)
+    assert "Level: re-judged" in verified.output
+    with ZipFile(zipped) as archive:
+        assert b"/patients" in archive.read("report/decisions.csv")
+        assert not json.loads(archive.read("report/statement.json"))["question"].get("names")
+    assert screen.errors == []
+    # One report at a time, within its time, and only for a period.
+    monkeypatch.setattr(reports, "REPORT_TIMEOUT_S", 0.3)
+    wrong = [{"since": "--names", "until": today}, {"since": today, "until": "2020-01-01"}]
+    codes = await screen.run_in_first_tab(lambda page: page.evaluate(ASK, [period, period, *wrong]))
+    assert sorted(codes) == ["busy", "form_invalid", "form_invalid", "node_timeout"]
+    assert not (alone.home.path / reports.DRAFT_FOLDER).exists()
+    assert (
+        await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS)) == []
+    )
+
+
+@pytest.fixture(scope="module")
+def in_two_coalitions():
+    with run_study_harness() as here:
+        north = here.member(NORTH)
+        enable_web_ui(NodeDirectory(north.home))
+        texts = {
+            "home": build_policy_toml({"*/private": "internal"}),
+            "study": build_policy_toml({"*/shared": "shared"}),
+        }
+        coalitions = {name: here.create_coalition(name, [north], text) for name, text in texts.items()}
+        north.make("private")
+        north.make("shared")
+        yield north, coalitions
+
+
+async def test_a_report_is_about_the_coalition_that_the_page_shows(in_two_coalitions, screen) -> None:
+    north, coalitions = in_two_coalitions
+
+    def download(page: Page, coalition: str) -> bytes:
+        with page.expect_event("load"):
+            page.select_option("#coalition", coalitions[coalition])
+        navigate_to(page, "Decisions")
+        page.click("#to-report")
+        page.locator("main .lead", has_text=f"coalition {coalition}").wait_for()
+        with page.expect_download() as started:
+            page.click("#report")
+        with ZipFile(started.value.path()) as archive:
+            return archive.read("report/decisions.csv")
+
+    def visit(page: Page) -> None:
+        page.goto(north.comity("page")["link"])
+        page.locator("nav a[aria-current]").wait_for()
+        in_study, at_home = download(page, "study"), download(page, "home")
+        assert (b"/shared" in in_study, b"/private" in in_study) == (True, False)
+        assert (b"/shared" in at_home, b"/private" in at_home) == (False, True)
+
+    await screen.run_in_first_tab(visit)

@@ -1,0 +1,205 @@
+"""The pictures of README and docs/approvals.md, taken of a running node. `scripts/pictures` keeps them."""
+
+from __future__ import annotations
+
+import os
+import re
+from base64 import b64decode
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from PIL import Image
+from playwright.sync_api import Page
+
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    materialize_released_asset,
+    publish_automation_credential,
+    submit_step,
+)
+from browser import BrowserSession, SharedBrowser
+from comity.node.client import InputSpec, OutputSpec
+from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.step_schemas import ColumnAnnotationSpec
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.exchange.sidecar import decode_sidecar
+from in_process_nodes import create_coalition, run_connected_nodes
+from memory_coalition import INSTITUTE, NORTH, SOUTH, build_policy_body
+from web_ui_actions import (
+    approve_open_intent,
+    build_pooled_step_request,
+    enable_web_ui,
+    log_in,
+    navigate_to,
+    open_intent,
+    run_four_members,
+    set_up_officer,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+PAGE = Path(__file__).resolve().parents[3] / "docs/approvals.md"
+COLOURS = 96
+"""Of a picture of text on a few grounds: with all of them it is three times as large and looks the same."""
+BYTES_MAX = 100_000
+"""Of one picture: it travels with the repository."""
+WIDE: dict[str, Any] = {"viewport": {"width": 960, "height": 400}}
+NARROW: dict[str, Any] = {"viewport": {"width": 360, "height": 740}}
+
+
+@dataclass
+class Album:
+    """Where the pictures go: into a folder of the test, or into the one that `COMITY_PICTURES` names."""
+
+    folder: Path
+    aside: Path
+    taken: set[str] = field(default_factory=set[str])
+
+    def place(self, name: str) -> Path:
+        """The file of a picture; what the page of officers does not show is looked at and left aside."""
+        self.taken.add(name)
+        return (self.folder if name in shown_in_page() else self.aside) / f"{name}.png"
+
+
+def shown_in_page() -> set[str]:
+    return set(re.findall(r"\(pictures/([a-z-]+)\.png\)", PAGE.read_text()))
+
+
+@pytest.fixture
+def album(tmp_path: Path) -> Album:
+    return Album(Path(os.environ.get("COMITY_PICTURES") or tmp_path), tmp_path)
+
+
+async def take(screen: BrowserSession, album: Album, name: str, **size: Any) -> None:
+    """A picture of what is shown, which fits its window and is small."""
+    file = album.place(name)
+
+    def taken(page: Page) -> None:
+        if size:
+            page.set_viewport_size(size["viewport"])
+        page.mouse.move(0, 0)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
+        page.screenshot(path=file, full_page=True)
+
+    await screen.run_in_first_tab(taken)
+    shrink(file)
+
+
+def shrink(file: Path) -> None:
+    with Image.open(file) as picture:
+        few = picture.convert("RGB").quantize(COLOURS)
+    few.save(file, optimize=True)
+    assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
+
+
+async def test_the_pictures(place: Path, at: SharedBrowser, album: Album) -> None:
+    with at.open_session(color_scheme="light", **WIDE) as screen:
+        async with run_four_members(place) as houses:
+            columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
+            patients = OutputSpec("patients", columns=columns, column_notes=notes)
+            await materialize_output(
+                houses[NORTH],
+                await submit_step(
+                    houses[NORTH], build_step_request("patients", outputs=[patients], purpose="care")
+                ),
+                b"p",
+            )
+            asked = await submit_step(
+                houses[NORTH], build_pooled_step_request(outputs=[OutputSpec("pooled", columns=columns)])
+            )
+            await submit_step(houses[NORTH], build_step_request("forbidden/list", run="run-2"))
+            await log_in(screen, houses[SOUTH])
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Your key"))
+            await set_up_officer(screen, houses[SOUTH], place)
+            await screen.run_in_first_tab(lambda page: page.locator(".badge", has_text="active").wait_for())
+            await take(screen, album, "page-key")
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
+            await screen.run_in_first_tab(lambda page: page.locator("text=Review and respond").wait_for())
+            await take(screen, album, "page-waiting")
+            await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
+            await take(screen, album, "page-intent")
+            await screen.run_in_first_tab(lambda page: page.locator("#approve").click())
+            await screen.run_in_first_tab(lambda page: page.locator("#sign").wait_for())
+            await take(screen, album, "page-sign", **NARROW)
+            await screen.run_in_first_tab(lambda page: page.locator("#back").click())
+            await screen.run_in_first_tab(approve_open_intent)
+            await screen.run_in_first_tab(lambda page: page.emulate_media(color_scheme="dark"))
+            await take(screen, album, "page-approved", **WIDE)
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Members"))
+            await take(screen, album, "page-connected", **NARROW)
+            decided = await houses[NORTH].call_api(lambda client: client.get_step(asked.intent, 10.0))
+            await houses[SOUTH].call_api(lambda client: client.get_record(decided.permit), "reader")
+            await screen.run_in_first_tab(lambda page: page.emulate_media(color_scheme="light"))
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
+            await screen.run_in_first_tab(lambda page: page.locator("main h2 a").first.click())
+            await screen.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
+            await take(screen, album, "page-why", **WIDE)
+            read = InputSpec(f"{NORTH}/released", sidecar=await materialize_released_asset(houses[NORTH]))
+            await publish_automation_credential(houses[SOUTH])
+            await materialize_output(
+                houses[SOUTH],
+                await submit_step(houses[SOUTH], build_step_request("survival", inputs=[read])),
+                b"s",
+            )
+            await log_in(screen, houses[NORTH])
+            letters = OutputSpec("plain/letters", columns=["name", "email", "text"], external_effect=True)
+            await materialize_output(
+                houses[NORTH],
+                await submit_step(houses[NORTH], build_step_request("plain/letters", outputs=[letters])),
+                b"l",
+            )
+            copy = ReleaseRequest(
+                decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True
+            )
+            await houses[NORTH].call_api(lambda client: client.check_release(copy))
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Overview"))
+            await take(screen, album, "page-overview", **WIDE)
+            await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
+            await take(screen, album, "page-decided", **WIDE)
+            await screen.run_in_first_tab(
+                lambda page: page.locator("main h2 a", has_text="forbidden").click()
+            )
+            await screen.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
+            await screen.run_in_first_tab(lambda page: page.locator("summary").first.click())
+            await take(screen, album, "page-refused", **WIDE)
+            assert screen.errors == []
+            assert shown_in_page() <= album.taken
+
+
+async def test_the_picture_of_a_lineage(place: Path, at: SharedBrowser, album: Album) -> None:
+    columns = {"name": "quasi_identifier", "email": "quasi_identifier", "time": "plain", "status": "plain"}
+    export = AssetRule(
+        "*/partner_export", "health", columns=tuple(ColumnClass(*column) for column in columns.items())
+    )
+    homes = create_coalition(
+        place, (NORTH, INSTITUTE), policy=build_policy_body(assets=(*build_policy_body().assets, export))
+    )
+    enable_web_ui(homes[INSTITUTE])
+    file = album.folder / "page-lineage.png"
+    with at.open_session(color_scheme="light", device_scale_factor=2, **WIDE) as screen:
+        async with run_connected_nodes(homes) as houses:
+            clinic, institute = houses[NORTH], houses[INSTITUTE]
+            await publish_automation_credential(clinic)
+            await publish_automation_credential(institute)
+            await materialize_output(
+                clinic,
+                await submit_step(clinic, build_step_request("patients", purpose="survival_study")),
+                b"p",
+            )
+            answer = await submit_step(
+                clinic, build_step_request("partner_export", "patients", purpose="survival_study")
+            )
+            sidecar = await materialize_output(clinic, answer, b"e", withheld=["email", "name"])
+            read = InputSpec(f"{NORTH}/partner_export", sidecar=sidecar)
+            await materialize_output(
+                institute, await submit_step(institute, build_step_request("survival", inputs=[read])), b"s"
+            )
+            await log_in(screen, institute)
+            await screen.run_in_first_tab(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))
+            await screen.run_in_first_tab(
+                lambda page: page.locator("#drawing svg", has_text="withheld").screenshot(path=file)
+            )
+            assert screen.errors == []
+    shrink(file)

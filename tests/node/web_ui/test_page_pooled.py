@@ -1,0 +1,188 @@
+"""Pooled queries as people see them: in a real browser, in commands, in a report and in the webhook."""
+
+import json
+
+import pytest
+
+from accessibility import find_accessibility_violations
+from comity.node.audit.statement import JSONL_FILE
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.notify.webhook import Webhook
+from command_line import run_comity
+from pooling_study import (
+    HOME_POLICY,
+    TOTAL_SQL,
+    WARDS_SQL,
+    build_pooling_policy,
+    build_visits_table,
+    create_officer_options,
+    offer_table,
+)
+from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness, wait_until_truthy
+from web_ui_actions import enable_web_ui, import_key, navigate_to
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+MARKUP = "<img src=x>"
+SQL = WARDS_SQL.format("visits") + f"\n-- {MARKUP}"
+WAITS = 75
+
+
+@pytest.fixture(scope="module")
+def notifications():
+    with pytest.MonkeyPatch.context() as patch:
+        bodies = []
+        patch.setattr(Webhook, "enqueue", lambda _, body, member: bodies.append(body))
+        yield bodies
+
+
+@pytest.fixture(scope="module")
+def study(notifications):
+    """The institute, the north, and the officer who approves each answer of the north."""
+    with run_study_harness() as here:
+        members = institute, north, south = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
+        enable_web_ui(NodeDirectory(institute.home))
+        enable_web_ui(NodeDirectory(north.home), notify_webhook="http://127.0.0.1:9/never-called")
+        here.create_coalition("home", [north], HOME_POLICY)
+        here.create_coalition("study", members, build_pooling_policy("visits"))
+        offer_table(
+            north,
+            institute,
+            "visits",
+            build_visits_table(east=40, icu=30, burns=3, eyes=3, **{MARKUP: 9}),
+            "--approval",
+            "officer",
+        )
+        offer_table(south, institute, "visits", build_visits_table(east=20, icu=4, burns=3))
+        yield institute, north, create_officer_options(north)
+
+
+def enter(page, member, *options):
+    page.goto("about:blank")
+    page.goto(member.comity("page", *options)["link"])
+    page.locator("nav a[aria-current]").wait_for()
+
+
+def open_question(page):
+    navigate_to(page, "Queries")
+    page.locator("article", has_text=MARKUP).locator("a").press("Enter")
+    page.locator("#sql").wait_for()
+
+
+def judge(page, north, key):
+    enter(page, north)
+    assert page.locator("#to-questions").is_hidden(), "the coalition at home has no tables"
+    navigate_to(page, "Your key")
+    import_key(page, key)
+    page.locator("#companion").wait_for(state="attached")
+    navigate_to(page, "Waiting")
+    page.locator("main .button.primary").click()
+    page.click("#look")
+    assert MARKUP in page.inner_text("#table-rows")
+    facts = page.inner_text(".labelled")
+    assert all(
+        words in facts
+        for words in (*SQL.split("\n"), f"{INSTITUTE} is querying", "at least 5 people", "study")
+    )
+    page.click("#approve-0")
+    page.click("#sign")
+    page.locator("#outcome", has_text="was submitted").wait_for()
+
+
+def turn_many_rows(page):
+    def enlarge(route):
+        rows = [
+            [{"text": text, "low": number, "high": number} for text in [str(number)] * 6 + ["yes"]]
+            for number in range(10_000)
+        ]
+        route.fulfill(json={"headings": list("abcdefg"), "rows": rows, "notes": []})
+
+    page.route("**/api/figures/*", enlarge, times=1)
+    open_question(page)
+    page.press("#table-pooled-Next", "Enter")
+    page.locator(":focus", has_text="Rows 201 to 400 of 10,000").wait_for()
+    assert page.locator("tbody tr").count() == 200
+
+
+async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
+    institute, north, person = study
+
+    def visit(page):
+        institute.comity("pool", SQL, "--partial")
+        enter(page, institute)
+        open_question(page)
+        assert f"do not include a response from {NORTH}" in page.inner_text("#pooled")
+        assert page.locator("td:has-text('at least 20') .open").count() == 1
+
+        judge(page, north, person[1])
+        version = institute.comity("pool", SQL)["version"]
+        with page.expect_response("**/api/questions/*") as details:
+            open_question(page)
+        assert ("icu" in page.inner_text("#given"), "burns" in details.value.text()) == (True, False)
+        navigate_to(page, "Overview")
+        assert page.locator("#left tbody tr").count() == 1
+        assert "_answers" not in page.inner_text("main")
+
+        enter(page, institute)
+        open_question(page)
+        assert page.locator("td:has-text('30 to 34') .range").count() == 1
+        assert page.locator("tr:has-text('icu') .partial").count() == 3
+        assert page.locator("tr:has-text('east') :is(.range, .partial), main img").count() == 0
+        assert find_accessibility_violations(page) == []
+        turn_many_rows(page)
+        institute.comity("invalidate", version)
+        page.locator("#pooled", has_text="can no longer be displayed").wait_for()
+
+        enter(page, institute, "--read-only")
+        fetch = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
+        assert page.evaluate(fetch, f"/api/figures/{version}") == "role_forbidden"
+
+    with at.open_session(viewport={"width": 960, "height": 600}) as screen:
+        await screen.run_in_first_tab(visit)
+
+
+async def test_the_page_shows_a_table_one_with_bars_for_percentages(study, at):
+    def visit(page):
+        study[0].comity("pool", "--describe", "visits", "--columns", "ward,days", "--sites", SOUTH)
+        enter(page, study[0])
+        navigate_to(page, "Queries")
+        page.locator("article", has_text="DESCRIBE").locator("a").press("Enter")
+        page.locator("#pooled", has_text=f"no data cut at {SOUTH}").wait_for()
+        assert page.locator("tr:has-text('ward=east') td:has-text('40 (74.1%)') .certain").count() == 1
+        assert page.locator("tr:has-text('days, mean (SD)')").locator(".bar").count() == 0
+        assert find_accessibility_violations(page) == []
+
+    with at.open_session(viewport={"width": 960, "height": 600}) as screen:
+        await screen.run_in_first_tab(visit)
+
+
+def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path):
+    (institute, north, person), sql = study, TOTAL_SQL.format("visits")
+    institute.comity("pool", sql, status=WAITS)
+    question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)
+    answer, in_study = question["answer_asset"], ("--coalition", "study")
+    wait_until_truthy(
+        lambda: any(body["page"].endswith(f"#/result/{question['answer']}") for body in notifications)
+    )
+    assert f"the response to a query from {INSTITUTE}" in north.run_for_output("waiting")
+    outputs = [
+        north.run_for_output("release", "show", answer, *person),
+        north.run_for_output("release", "approve", answer, "--yes", *person),
+    ]
+    assert sql in outputs[0]
+    outputs += [
+        north.run_for_output("release", "list"),
+        north.run_for_output("why", answer),
+        north.run_for_output("why", "visits"),
+    ]
+    pooled = institute.comity("pool", sql)["version"]
+    outputs += [institute.run_for_output("lineage", "show", pooled), north.run_for_output("usage", *in_study)]
+    untrue = (" 0 rows", "1,048,576", "1048576", "sensor", "failed", "discarded", "agent")
+    assert [(words, output) for output in outputs for words in untrue if words in output] == []
+
+    north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
+    run_comity("verify", tmp_path / "report")
+    rows = list(map(json.loads, (tmp_path / "report" / JSONL_FILE).read_text().splitlines()))
+    assert {row["rows_made"] for row in rows if row["versions"]} == {None}
+    assert any(
+        f"requested permission to read {NORTH}/visits for pooled queries" in row["text"] for row in rows
+    )

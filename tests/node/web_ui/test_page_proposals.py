@@ -1,0 +1,117 @@
+"""The page asks a member's people to look at a proposal of another epoch, and says what a new epoch stops."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+import trio
+from playwright.sync_api import Page
+
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
+from comity.node.cli.membership.coalition_proposals import submit_draft
+from comity.node.client import InputSpec
+from comity.node.client.governance_schemas import ProposalWithdrawalRequest
+from comity.node.coalition import epoch_proposals
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from in_process_nodes import (
+    DEADLINE_S,
+    InProcessNode,
+    create_member,
+    create_signing_context,
+    read_node_card,
+    sign_coalition_file,
+)
+from memory_coalition import NORTH, SOUTH
+from next_epochs import EAST
+from web_ui_actions import (
+    build_pooled_step_request,
+    log_in,
+    navigate_to,
+    open_intent,
+    run_members_with_web_ui,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+HOSTILE = "<img src=x>"
+
+
+def drafted(house: InProcessNode, **changes: Any) -> CoalitionFile:
+    """The next epoch with these changes, signed by the member of a house alone."""
+    held = read_coalition_file(house.home.coalition)
+    author = create_signing_context(house.home).load_organization_identity(None, held.coalition)
+    return draft_next_epoch(held, author, int(time.time()), **changes)
+
+
+def propose(house: InProcessNode, file: CoalitionFile) -> str:
+    """Propose a draft as the command does. Answers with its id."""
+    return submit_draft(create_signing_context(house.home), file, reason="study_grows")["draft"]
+
+
+async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place, monkeypatch, screen):
+    async with run_members_with_web_ui(place) as houses:
+        north, south = houses[NORTH], houses[SOUTH]
+        newcomer = create_member(place, EAST)
+        file = sign_coalition_file(
+            drafted(north, publishers=(NORTH,), cards=[read_node_card(newcomer)]), newcomer
+        )
+        made = await trio.to_thread.run_sync(propose, north, file)
+        await log_in(screen, south)
+
+        def look(page: Page) -> str:
+            navigate_to(page, "Waiting")
+            page.get_by_text("Proposed coalition changes").wait_for(timeout=1000 * DEADLINE_S)
+            return page.locator("main").inner_text()
+
+        said = await screen.run_in_first_tab(look)
+        assert f"{NORTH} proposes: {EAST} joins" in said
+        assert "; the set of members that can publish reference values changes." in said
+        assert f"Signatures from these invitees do not count toward that number: {EAST}" in said
+        assert "study_grows" in said
+        assert "comity coalition proposals" in said
+
+        # A member may run a node that signs free text.
+        monkeypatch.setattr(epoch_proposals, "_require_reason_code", lambda _: None)
+        declining = ProposalWithdrawalRequest(made, HOSTILE)
+        await south.call_api(lambda client: client.withdraw_proposal(declining), "operator")
+
+        def look_again(page: Page) -> str:
+            page.get_by_text("Declined by").wait_for(timeout=1000 * DEADLINE_S)
+            assert page.locator("main img").count() == 0
+            return page.locator("main").inner_text()
+
+        said = await screen.run_in_first_tab(look_again)
+        assert f"{SOUTH} ({HOSTILE})" in said
+        assert "Only one of these proposals" not in said
+        await trio.to_thread.run_sync(propose, south, drafted(south, publishers=(NORTH,)))
+        await screen.run_in_first_tab(
+            lambda page: page.get_by_text("Only one of these proposals").wait_for(timeout=1000 * DEADLINE_S)
+        )
+
+        # The owner of an input leaves while a request waits.
+        await publish_automation_credential(south)
+        await materialize_output(
+            north, await submit_step(north, build_step_request("patients", purpose="care")), b"p"
+        )
+        asked = await submit_step(
+            south, build_pooled_step_request(inputs=[InputSpec(f"{NORTH}/patients")], purpose="care")
+        )
+        left = sign_coalition_file(drafted(north, without=NORTH), south.home)
+        await submit_record(south, left.epochs[-1])
+
+        def against(page: Page) -> str:
+            open_intent(page, asked.intent)
+            page.locator("#warnings", has_text="has left the coalition").wait_for()
+            return page.locator("#warnings").inner_text()
+
+        said = await screen.run_in_first_tab(against)
+        assert f"{NORTH} owns an input and must consent to its use, but has left the coalition." in said
+        assert screen.errors == []

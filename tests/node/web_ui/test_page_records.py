@@ -1,0 +1,208 @@
+"""What the page writes and signs in a browser, held against the golden vectors of the records."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from playwright.sync_api import Page
+
+from comity.node.node_dir.keystore import create_key
+from comity.node.web_ui import views as page_views
+from comity.protocol.bodies.execution import (
+    CodeReference,
+    Intent,
+    OutputPartition,
+    PartitionGroup,
+    RunReference,
+)
+from web_ui_actions import import_key, log_in, navigate_to
+
+pytestmark = pytest.mark.xdist_group("browser")
+VECTORS = Path(__file__).resolve().parents[2] / "vectors"
+
+SPELL = """async ([accepted, rejected]) => {
+  const { decode, encode } = await import("/files/msgpack.js");
+  const { hex, unhex } = await import("/files/records.js");
+  const wrong = [];
+  for (const { name, hex: spelt } of accepted) {
+    try {
+      if (hex(encode(decode(unhex(spelt)))) !== spelt) wrong.push(`${name}: written otherwise`);
+    } catch (error) {
+      wrong.push(`${name}: ${error.message}`);
+    }
+  }
+  for (const { name, hex: spelt } of rejected) {
+    try {
+      decode(unhex(spelt));
+      wrong.push(`${name}: read`);
+    } catch {}
+  }
+  return wrong;
+}"""
+READ = """async ({ header_bytes, body_bytes, id, record, signed_bytes, header, kind }) => {
+  const { decode, encode } = await import("/files/msgpack.js");
+  const { hex, preAuthentication, sha256, unhex } = await import("/files/records.js");
+  const plain = (value) => {
+    if (value instanceof Uint8Array) return { $hex: hex(value) };
+    if (Array.isArray(value)) return value.map(plain);
+    if (typeof value !== "object") return value;
+    return Object.fromEntries(Object.keys(value).sort().map((name) => [name, plain(value[name])]));
+  };
+  const parts = decode(unhex(record));
+  const message = preAuthentication(parts[1]);
+  return {
+    header_bytes: hex(encode(decode(parts[1]))),
+    body_bytes: hex(encode(decode(parts[3]))),
+    signed_bytes: hex(message),
+    id: hex(await sha256(message)),
+    record: hex(encode(parts)),
+    header: plain(decode(parts[1])),
+  };
+}"""
+SIGN = """async ({ header, body_bytes, signatures: [{ test_only_seed, public_key }] }) => {
+  const { hex, sealed, unhex } = await import("/files/records.js");
+  const der = unhex("302e020100300506032b657004220420" + test_only_seed);
+  const key = await crypto.subtle.importKey("pkcs8", der, "Ed25519", false, ["sign"]);
+  const bytes = (value) => value.$hex;
+  const person = {
+    member: header.member,
+    coalition: bytes(header.coalition),
+    credential: header.authority ? bytes(header.authority) : "",
+    publicKey: unhex(public_key),
+    sign: (message) => crypto.subtle.sign("Ed25519", key, message),
+  };
+  const more = { realm: header.realm, subject: header.subject.map((each) => unhex(bytes(each))) };
+  if (header.outcome) more.outcome = header.outcome;
+  if (!header.authority) more.authority = undefined;
+  const made = await sealed(person, header.kind, unhex(body_bytes), header.at, more);
+  return { id: made.id, record: hex(made.bytes) };
+}"""
+
+# Under "secret". The wrong passphrase "guess 219" leaves a valid padding.
+PADDED = """-----BEGIN ENCRYPTED PRIVATE KEY-----
+MIGjMF8GCSqGSIb3DQEFDTBSMDEGCSqGSIb3DQEFDDAkBBDQiJDzChr8FSfYwlwP
+qnv4AgIIADAMBggqhkiG9w0CCQUAMB0GCWCGSAFlAwQBKgQQ7oY9Tna2paNonRSO
+pnQUBARATI7GEhOO0dF4VLsh8DZrVx94b+giuDS7eTtB1jRvuA9dYS91BTBRXiBP
+/KKWowgs5ynP7kzWKOaSkjphrY8QxA==
+-----END ENCRYPTED PRIVATE KEY-----
+"""
+
+
+def vector(kind: str) -> Any:
+    return json.loads((VECTORS / f"records/{kind}.json").read_text())
+
+
+@pytest.mark.slow
+async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(screen, alone):
+    known = json.loads((VECTORS / "encoding.json").read_text())
+    assert len(known["accepted"]) > 30
+    assert len(known["rejected"]) > 40
+    vectors = [json.loads(path.read_text()) for path in sorted((VECTORS / "records").glob("*.json"))]
+    assert len(vectors) > 30
+    signed = [vector(kind) for kind in ("observation", "revocation")]
+
+    def work(page: Page) -> tuple[Any, ...]:
+        wrong = page.evaluate(SPELL, [known["accepted"], known["rejected"]])
+        return (
+            wrong,
+            [page.evaluate(READ, each) for each in vectors],
+            [page.evaluate(SIGN, x) for x in signed],
+        )
+
+    await log_in(screen, alone)
+    wrong, read, made = await screen.run_in_first_tab(work)
+    assert wrong == []
+    for actual, expected in zip(read, vectors, strict=True):
+        assert actual == {name: expected[name] for name in actual}, expected["kind"]
+    assert made == [{"id": each["id"], "record": each["record"]} for each in signed]
+
+
+@pytest.mark.slow
+async def test_a_key_from_a_file_is_the_same_key(place, screen, alone):
+    """A PEM that a command made is imported, and what is no such file is refused with a sentence."""
+    create_key(place / "own.pem")
+    create_key(place / "locked.pem", passphrase=b"secret")
+    (place / "none.pem").write_text("nothing")
+    (place / "padded.pem").write_text(PADDED)
+    # Of another length of key: AES-192 in the place of AES-256.
+    text = (place / "locked.pem").read_text()
+    der = bytearray(base64.b64decode("".join(text.splitlines()[1:-1])))
+    cipher = der.index(bytes.fromhex("60864801650304012a"))
+    der[cipher + 8] = 0x16
+    lines = base64.encodebytes(bytes(der)).decode()
+    other = f"-----BEGIN ENCRYPTED PRIVATE KEY-----\n{lines}-----END ENCRYPTED PRIVATE KEY-----\n"
+    (place / "other.pem").write_text(other)
+    (place / "no.pem").write_text("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
+    expected = json.loads((place / "own.pub.json").read_text())
+
+    def imported(page: Page) -> Any:
+        navigate_to(page, "Your key")
+
+        def refused(name: str, passphrase: str, words: str) -> None:
+            import_key(page, place / name, passphrase)
+            page.locator("#outcome", has_text=words).wait_for()
+            assert page.locator("#companion").count() == 0
+
+        refused("locked.pem", "", "Enter its passphrase")
+        refused("locked.pem", "guessed", "The passphrase is incorrect")
+        refused("other.pem", "secret", "an encryption scheme that the web UI does not support")
+        refused("padded.pem", "guess 219", "The passphrase is incorrect")
+        refused("no.pem", "", "does not contain an Ed25519 key")
+        refused("none.pem", "", "does not contain a private key in PEM format")
+        import_key(page, place / "locked.pem", "secret")
+        locked = json.loads(page.locator("#companion").inner_text())
+        page.locator("#forget").click()
+        page.locator("#forget-yes").click()
+        page.locator("#make").wait_for()
+        import_key(page, place / "own.pem")
+        said = json.loads(page.locator("#companion").inner_text())
+        # Nobody reads it out again, whatever script runs here.
+        kept = page.evaluate(
+            """async () => {
+              const opening = indexedDB.open("comity", 1);
+              await new Promise((done) => { opening.onsuccess = done; });
+              const store = opening.result.transaction("keys").objectStore("keys").get("person");
+              await new Promise((done) => { store.onsuccess = done; });
+              const { privateKey } = store.result;
+              const out = await crypto.subtle.exportKey("pkcs8", privateKey).catch((error) => error.name);
+              return [privateKey.extractable, out];
+            }"""
+        )
+        page.reload()
+        page.locator("#companion").wait_for()
+        page.locator("#forget").click()
+        page.locator("#forget-yes").click()
+        page.locator("#make").wait_for()
+        return said, kept, locked
+
+    await log_in(screen, alone)
+    said, kept, locked = await screen.run_in_first_tab(imported)
+    assert said == expected
+    assert locked == json.loads((place / "locked.pub.json").read_text())
+    assert kept == [False, "InvalidAccessError"]
+
+
+def test_the_page_shows_every_field_that_an_intent_has() -> None:
+    """What is added to an intent is added to what an approver is shown."""
+    text = (Path(page_views.__file__).parent / "static/approve.js").read_text()
+    listed = dict(re.findall(r'^  (\w+): "([a-z_ ]+)",$', text, re.MULTILINE))
+    forms: dict[str, type[msgspec.Struct]] = {
+        "body": Intent,
+        "class": PartitionGroup,
+        "item": OutputPartition,
+        "code": CodeReference,
+        "run": RunReference,
+    }
+    assert listed.keys() == forms.keys()
+    for name, form in forms.items():
+        fields = {field.name for field in msgspec.structs.fields(form)} - {"critical"}
+        assert set(listed[name].split()) == fields, name
+        # Named is not yet shown: each is used, but for the salt, which says nothing.
+        for field in fields - {"salt"}:
+            assert re.search(rf"\.{field}\b", text), (name, field)

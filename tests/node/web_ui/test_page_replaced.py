@@ -1,0 +1,114 @@
+"""Requests that no longer count, at the command and at the page; many tabs; quotation marks."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from playwright.sync_api import Page
+
+from api_calls import build_step_request, materialize_output, submit_step
+from audit_scenario import run_cli
+from comity.node.node_dir.keystore import create_key
+from comity.protocol.serialization.identifiers import sha256
+from in_process_nodes import DEADLINE_S
+from memory_coalition import NORTH, SOUTH
+from waiting import PollTimer
+from web_ui_actions import (
+    CONTEXT,
+    approve_open_intent,
+    build_pooled_step_request,
+    issue_browser_credential,
+    log_in,
+    open_intent,
+    run_members_with_web_ui,
+    set_up_officer,
+    submit_deferred_step,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+CHANGED = sha256(b"changed").hex()
+
+
+async def test_a_replaced_request_names_the_one_that_counts(place, screen):
+    async with run_members_with_web_ui(place) as houses:
+        north, south, key = houses[NORTH], houses[SOUTH], place / "anna.pem"
+        create_key(key)
+        credential = await issue_browser_credential(
+            south, place, json.loads(key.with_name("anna.pub.json").read_text())
+        )
+        signer = ("--key", key, "--credential", credential.id.hex(), "--yes")
+        first = await submit_deferred_step(north)
+        other_run = await submit_step(
+            north, build_pooled_step_request(run="run-2", code=sha256(b"other").hex())
+        )
+        second = await submit_step(north, build_pooled_step_request(code=CHANGED))
+
+        async def shown(intent: str) -> tuple[str, str, bool]:
+            said = await north.call_api(lambda client: client.get_intent(intent), "reader")
+            return said["standing"], said["replaced_by"], said["outdated"]
+
+        wait = PollTimer(DEADLINE_S)
+        while "asking" in [(await shown(answer.intent))[0] for answer in (other_run, second)]:
+            await wait.pause_async()
+        assert await shown(first.intent) == ("withdrawn", second.intent, False)
+        assert await shown(other_run.intent) == await shown(second.intent) == ("deferred", "", False)
+        await log_in(screen, south)
+        await screen.run_in_first_tab(lambda page: open_intent(page, first.intent))
+        await screen.run_in_first_tab(
+            lambda page: page.locator(f"a[href='#/intent/{second.intent}']").wait_for()
+        )
+        for house in (north, south):
+            assert second.intent in (await run_cli(house, "intent", "show", first.intent)).output
+            assert second.intent in (await run_cli(house, "approve", first.intent, *signer, status=2)).errors
+
+        # A permit whose input gets a newer version before the work begins.
+        await run_cli(south, "approve", second.intent, *signer)
+        assert (
+            await submit_step(north, build_pooled_step_request(code=CHANGED, wait_s=10))
+        ).outcome == "execute"
+        await materialize_output(
+            north,
+            await submit_step(
+                north, build_step_request("patients", run="run-3", context=CONTEXT, purpose="care")
+            ),
+            b"q",
+        )
+        await log_in(screen, north)
+        await screen.run_in_first_tab(lambda page: open_intent(page, second.intent))
+        assert (
+            await screen.run_in_first_tab(lambda page: page.locator(".who .badge").first.text_content())
+            == "outdated"
+        )
+        third = await submit_step(north, build_pooled_step_request(code=CHANGED))
+        assert await shown(second.intent) == ("permitted", third.intent, True)
+    assert [each for each in screen.errors if "net::" not in each] == []
+
+
+async def test_seven_tabs_learn_the_news_and_approve(place, screen, houses):
+    def quoted(page: Page) -> list[str]:
+        texts = ["\u201eja\u201c und \u201cyes\u201d", "a\u201d says \u201cb"]
+        return page.evaluate(
+            "async (texts) => { const { quoted } = await import('/files/dom.js');"
+            " return texts.map((each) => quoted(each).textContent); }",
+            texts,
+        )
+
+    address = await log_in(screen, houses[SOUTH])
+    await set_up_officer(screen, houses[SOUTH], place)
+    tabs = [await screen.open_tab() for _ in range(6)]
+    for tab in tabs:
+        await screen.at(tab, lambda page: page.goto(f"{address}#/waiting"))
+        await screen.at(tab, lambda page: page.locator("main", has_text="Nothing is waiting").wait_for())
+    assert await screen.run_in_first_tab(quoted) == [
+        "\u201eja\u201c und \u201cyes\u201d",
+        r"a\u{201d} says \u{201c}b",
+    ]
+    # Another tab takes over the stream.
+    await screen.run_in_first_tab(lambda page: page.goto("about:blank"))
+    asked = await submit_deferred_step(houses[NORTH])
+    for tab in tabs:
+        await screen.at(tab, lambda page: page.locator("main", has_text="pooled").wait_for())
+    await screen.at(tabs[-1], lambda page: open_intent(page, asked.intent))
+    await screen.at(tabs[-1], approve_open_intent)
+    assert "was submitted" in await screen.at(tabs[-1], lambda page: page.inner_text("#outcome"))

@@ -1,0 +1,282 @@
+"""An officer sees a result that waits, in a real browser and in the terminal, and nobody else does."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import pytest
+import trio
+from playwright.sync_api import Page
+
+import comity
+from accessibility import find_accessibility_violations
+from api_calls import create_approver, publish_automation_credential, submit_record
+from audit_scenario import run_cli
+from browser import SharedBrowser
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.node.agents.result_rows import REQUEST_AGE_S_MAX
+from comity.node.client import NodeError, ReleaseRequest
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
+from comity.node.node_dir.keystore import create_key
+from comity.node.signing.credentials import CredentialOptions, sign_credential
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
+from comity.protocol.serialization.envelope import SignedRecord
+from command_line import CommandResult
+from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import NORTH, SOUTH, build_policy_body
+from web_ui_actions import OFFICER, enable_web_ui, import_key, log_in, navigate_to
+
+pytestmark = pytest.mark.slow
+
+RULES = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+@id("withdrawn") @mode("restrict") @reason("withdrawn") @obliges("without_listed(column=patient, list=withdrawals)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health");
+@id("small") @mode("restrict") @reason("small") @obliges("min_count(column=PATIENT, least=1)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health");
+"""
+TOTALS = "Subtracting the values shown from a total can reveal a small count"
+COLUMNS = (
+    ColumnClass("note", "plain"),
+    ColumnClass("patient", "plain"),
+    ColumnClass("ward", "quasi_identifier"),
+)
+POLICY = build_policy_body(
+    RULES,
+    assets=(AssetRule("*/visits", "health", columns=COLUMNS), AssetRule("*/withdrawals", "plain")),
+    releases=(Release("health", (SOUTH,), (OFFICER,), each_version=True),),
+)
+HOSTILE = "<img src=x>\x1b[2J _u-YSBi_"
+FIRST = [(1, "north", "left since"), (2, "north", None), (3, "south", "NULL")]
+SECOND = [*FIRST[1:], (3, "south", HOSTILE), (2**62 + 1, "north", "canary-7f3a")]
+
+
+@dataclass
+class Clinic:
+    place: Path
+    north: InProcessNode
+    south: InProcessNode
+    credential: str
+
+    async def make(self, name: str, rows: list[Any]) -> None:
+        exchange = {SOUTH: str(self.place / "shared")}
+        store = comity.Files(self.place / "own", exchange=exchange, publish=["visits"])
+        table = pd.DataFrame(rows, columns=["patient", "ward", "note"] if name == "visits" else ["patient"])
+
+        def made() -> None:
+            output, home = comity.Asset(name, subject="patient"), self.north.home.path
+            with comity.step(outputs=[output], purpose="care", store=store, home=home) as step:
+                step.write(name, table)
+
+        await trio.to_thread.run_sync(made)
+
+    async def type(self, *words: object, status: int = 0) -> CommandResult:
+        return await run_cli(self.north, *words, status=status)
+
+    async def show(self, *words: object, status: int = 0) -> CommandResult:
+        own = ("--key", self.place / "dpo.pem", "--credential", self.credential)
+        return await self.type("release", "show", *words, *own, status=status)
+
+    async def holder(self, name: str, house: InProcessNode, **changes: Any) -> SigningIdentity:
+        create_key(key := self.place / f"{name}.pem")
+        wish = CredentialOptions(
+            name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
+        )
+        record, _ = sign_credential(create_signing_context(house.home), replace(wish, **changes))
+        for recipient in (house, self.north):
+            await submit_record(recipient, record)
+        return create_signing_context(house.home).load_holder_identity(key, record)
+
+    async def refusal(self, record: SignedRecord | bytes) -> str:
+        data = record if isinstance(record, bytes) else record.to_bytes()
+        with pytest.raises(NodeError) as refused:
+            await self.north.call_api(lambda client: client.preview_result(data), "operator")
+        return refused.to_json.message
+
+
+@asynccontextmanager
+async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
+    homes = create_coalition(place, (NORTH, SOUTH), policy=POLICY)
+    enable_web_ui(homes[NORTH], results_data=data)
+    async with run_connected_nodes(homes) as houses:
+        await publish_automation_credential(houses[NORTH])
+        made = Clinic(
+            place,
+            houses[NORTH],
+            houses[SOUTH],
+            await create_approver(houses[NORTH], place / "dpo.pem", OFFICER),
+        )
+        await made.make("withdrawals", [9])
+        await made.make("visits", FIRST)
+        yield made
+
+
+def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
+    body = {
+        "claim": PREVIEW_CLAIM,
+        "shown": bytes.fromhex(result["digest"]),
+        "parameters": {"n": secrets.token_hex()},
+    }
+    version, at = bytes.fromhex(result["version"]), int(time.time()) - late_s
+    return author.create_record(
+        "observation", Observation(NO_SALT, **body | changes), at, subject=(version,), outcome="observed"
+    )
+
+
+def open_result(page: Page, version: str) -> str:
+    page.evaluate("hash => { location.hash = hash }", f"#/result/{version}")
+    page.locator("#digest").wait_for()
+    return page.locator("main").inner_text()
+
+
+def with_key(page: Page, place: Path, version: str) -> str:
+    navigate_to(page, "Your key")
+    import_key(page, place / "dpo.pem")
+    page.locator("#companion").wait_for(state="attached")
+    return open_result(page, version)
+
+
+def answer(page: Page, button: str, then: str, reason: str = "") -> None:
+    page.locator("button", has_text=button).click()
+    if reason:
+        page.locator("#reason").fill(reason)
+    if button != "Withdraw":
+        page.locator("#sign").click()
+    page.locator(".labelled", has_text=then).wait_for()
+
+
+def cells(page: Page, part: str) -> list[list[str]]:
+    rows = page.locator(f"#table-{part} tbody tr")
+    return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
+
+
+async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, screen):
+    async with clinic(place, str(place / "own")) as here:
+        first = (await here.type("release", "show", "visits", "--json")).json
+        assert first["parts"] == []
+        assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
+        await log_in(screen, here.north)
+        assert "does not have the required credential" in await screen.run_in_first_tab(
+            lambda page: open_result(page, first["version"])
+        )
+
+        def answers(page: Page) -> None:
+            facts = with_key(page, place, first["version"])
+            assert f"{SOUTH} will receive a copy after approval" in facts
+            assert TOTALS in facts
+            answer(page, "Decline", "declined it", "too early")
+            answer(page, "Withdraw", "will receive a copy after")
+            answer(page, "Approve", "which has been approved")
+
+        await screen.run_in_first_tab(answers)
+        copy = ReleaseRequest(first["version"], SOUTH, copying=True)
+        assert (await here.north.call_api(lambda client: client.check_release(copy))).allowed
+        await here.make("visits", SECOND)
+        second = (await here.show("visits", "--json")).json
+        parts = {each["name"]: each for each in second["parts"]}
+        assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
+        assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
+
+        def looks(page: Page) -> str:
+            navigate_to(page, "Waiting")
+            page.locator("main h2", has_text="created version 2 of").wait_for()
+            open_result(page, second["version"])
+            page.locator("h1 + .labelled", has_text="Version 2").wait_for()
+            page.locator("#look").click()
+            page.locator("#part-0").wait_for()
+            assert cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
+            assert cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
+            assert cells(page, "rows")[2:] == [
+                ["3", "south", HOSTILE.replace("\x1b", "\\u{1b}")],
+                [str(2**62 + 1), "north", "canary-7f3a"],
+            ]
+            assert (page.locator("#table-rows em").count(), page.locator("main img").count()) == (1, 0)
+            assert find_accessibility_violations(page) == []
+            return page.locator("main").inner_text()
+
+        shown = await screen.run_in_first_tab(looks)
+        printed = (await here.show(second["version"][:12])).output
+        assert "left since" not in shown + printed + str(second)
+        assert all(
+            each in printed for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
+        )
+        assert (await here.type("uses", "visits")).output.count("person/dpo viewed the rows") == 3
+        await only_the_officer_gets_rows(here, second)
+        stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
+        assert b"canary-7f3a" not in stored
+
+        await here.make("withdrawals", [9, 3])
+        assert "the list withdrawals has changed" in (await here.show("visits", status=1)).errors
+        await screen.run_in_first_tab(lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))"))
+        await screen.run_in_first_tab(
+            lambda page: page.locator("#no-look", has_text="has changed").wait_for()
+        )
+        assert (
+            await screen.run_in_first_tab(lambda page: page.locator("main table, main button").count()) == 0
+        )
+        assert screen.errors == []
+
+
+async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
+    north, before = here.north, (await here.type("uses", "visits", "--json")).json["looks"]
+    others = [
+        await here.holder("partner", here.south),
+        await here.holder("agent", north, kind="agent"),
+        await here.holder("steward", north, classes=("data-steward",)),
+        await here.holder("elsewhere", north, assets=("*/withdrawals",)),
+        await here.holder("reader", north, actions=("materialize",)),
+    ]
+    organization = create_signing_context(north.home).load_organization_identity(None, others[0].coalition)
+    for author in (*others, organization):
+        assert "who can approve this result can view its rows" in await here.refusal(request(author, result))
+    officer = await here.holder("deputy", north)
+    good = request(officer, result)
+    assert "Cannot verify the preview request" in await here.refusal(
+        good.to_bytes().replace(good.signatures[0].value, bytes(64))
+    )
+    assert "not a request to preview" in await here.refusal(request(officer, result, claim="approval"))
+    assert "does not match the version" in await here.refusal(request(officer, result, shown=bytes(32)))
+    assert "node's clock" in await here.refusal(request(officer, result, REQUEST_AGE_S_MAX + 1))
+    with pytest.raises(NodeError, match="only when the rows are displayed"):
+        await submit_record(north, good)
+    assert (await here.type("uses", "visits", "--json")).json["looks"] == before
+    assert await north.call_api(lambda client: client.preview_result(good.to_bytes()), "operator")
+    assert "already used" in await here.refusal(good)
+    revoked = Revocation(NO_SALT, reason="withdrawn")
+    await submit_record(
+        north,
+        organization.create_record(
+            "revocation", revoked, int(time.time()), subject=(officer.authority or b"",)
+        ),
+    )
+    assert "who can approve this result can view its rows" in await here.refusal(request(officer, result))
+
+
+async def test_without_a_runner_the_records_are_shown_with_what_to_do(place: Path, at: SharedBrowser) -> None:
+    async with clinic(place) as here:
+        said = await here.show("visits", status=1)
+        assert 'data = ["DATA DIRECTORY"]' in said.errors
+        assert all(each in said.output for each in ("3 rows", "quasi_identifier", "withdrawals"))
+        version = (await here.type("release", "show", "visits", "--json")).json["version"]
+        with at.open_session() as screen:
+            await log_in(screen, here.north)
+            assert "not set up to display rows" in await screen.run_in_first_tab(
+                lambda page: with_key(page, place, version)
+            )
+        with at.open_session() as screen:
+            await log_in(screen, here.north, "reader")
+            assert "session is read-only" in await screen.run_in_first_tab(
+                lambda page: with_key(page, place, version)
+            )
+        await here.type("verification", "publish", version, "--failed", "--check", "wrong")
+        assert "it is no longer valid" in (await here.show(version, status=1)).errors
+        assert (await here.type("uses", "visits", "--json")).json["looks"] == []

@@ -1,0 +1,196 @@
+"""Every form of the protocol: what its types allow, and that what is written is read back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import msgspec.inspect as mi
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN
+from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_value, encode
+from comity.protocol.serialization.kinds import KINDS
+from reference_encoding import encode_noncanonical_variant, encode_with_reference, list_noncanonical_variants
+from strategies import build_struct_strategy, list_protocol_structs
+
+MIB = 1_048_576
+FORMS = list_protocol_structs()
+SHORT_MAP = 16
+"""Entries from which on a map's head has more than one byte."""
+EXAMPLES, THOROUGH_EXAMPLES = 2, 8
+"""For each of a hundred forms, which share one codec. The thorough profile is for laws of one type."""
+
+
+def fields_of(form: type[CanonicalStruct]) -> tuple[mi.Field, ...]:
+    info = mi.type_info(form)
+    assert isinstance(info, mi.StructType)
+    return info.fields
+
+
+def parts(info: mi.Type, path: str, depth: int) -> Iterator[tuple[str, mi.Type, int]]:
+    """A type and every type inside it, with the nesting at which it stands."""
+    yield path, info, depth
+    match info:
+        case mi.StructType():
+            for field in info.fields:
+                yield from parts(field.type, f"{path}.{field.encode_name}", depth + 1)
+        case mi.VarTupleType():
+            yield from parts(info.item_type, f"{path}[]", depth + 1)
+        case mi.TupleType():
+            for item in info.item_types:
+                yield from parts(item, f"{path}[]", depth + 1)
+        case mi.DictType():
+            yield from parts(info.key_type, f"{path} key", depth + 1)
+            yield from parts(info.value_type, f"{path} value", depth + 1)
+        case mi.UnionType():
+            for item in info.types:
+                yield from parts(item, path, depth)
+        case _:
+            pass
+
+
+def test_every_optional_field_is_empty_by_default() -> None:
+    """Then `decode` can tell that a field is written although it is empty, known or not."""
+    for form in FORMS:
+        for field in fields_of(form):
+            if not field.required:
+                made = (
+                    field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+                )
+                assert made in (None, 0, False, "", b"", (), {}), (form, field.name)
+
+
+def test_no_optional_number_can_be_written_as_zero() -> None:
+    """Beside None, 0 would be a value. A reader that does not know the field refuses it as empty."""
+    for form in FORMS:
+        for field in fields_of(form):
+            kinds = field.type.types if isinstance(field.type, mi.UnionType) and not field.required else ()
+            assert all(kind.ge for kind in kinds if isinstance(kind, mi.IntType)), (form, field.name)
+
+
+def test_none_is_never_written() -> None:
+    for form in FORMS:
+        for field in fields_of(form):
+            if isinstance(field.type, mi.UnionType) and any(
+                isinstance(t, mi.NoneType) for t in field.type.types
+            ):
+                assert field.default is None, (form, field.name)
+
+
+@pytest.mark.slow
+def test_every_part_of_a_form_is_in_the_model_and_bounded() -> None:
+    allowed = (
+        mi.BoolType | mi.IntType | mi.StrType | mi.BytesType | mi.LiteralType | mi.EnumType | mi.NoneType
+        | mi.VarTupleType | mi.TupleType | mi.DictType | mi.UnionType | mi.StructType
+    )  # fmt: skip
+    for form in FORMS:
+        for path, info, depth in parts(mi.type_info(form), form.__name__, 0):
+            assert isinstance(info, allowed), path
+            assert depth <= 10 < DEPTH_MAX, path
+            if isinstance(info, mi.IntType):
+                high = info.le if info.le is not None else info.lt
+                assert info.ge is not None, path
+                assert high is not None, path
+                assert INT_MIN <= info.ge < high <= INT_MAX, path
+            if isinstance(info, mi.LiteralType):
+                assert all(type(value) in (int, str) for value in info.values), path
+            if isinstance(info, mi.BytesType):
+                assert info.max_length is not None, path
+
+
+def test_forms_are_frozen_and_leave_out_what_is_empty() -> None:
+    for form in FORMS:
+        config = form.__struct_config__
+        assert config.frozen, form
+        assert config.omit_defaults, form
+
+
+def test_every_body_is_salted_and_can_name_critical_fields() -> None:
+    for kind in KINDS.values():
+        names = {field.name: field for field in fields_of(kind.form)}
+        assert names["salt"].required, kind
+        assert not names["critical"].required, kind
+
+
+@pytest.mark.mostly_slow(109)
+@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
+def test_what_holds_of_every_value_of_a_form(form: type[CanonicalStruct], *, thorough: bool) -> None:
+    """To draw a value costs more than to check a law: each value is held against all of them."""
+
+    @settings(max_examples=THOROUGH_EXAMPLES if thorough else EXAMPLES)
+    @given(build_struct_strategy(form), st.data())
+    def holds(value: CanonicalStruct, data: st.DataObject) -> None:
+        plain: Any = decode_value(encode(value), MIB)
+        what_is_written_is_read_back(value, form)
+        no_other_spelling_is_read(value, form, plain, data)
+        unknown_fields_are_passed_over_unless_they_are_critical(value, form, plain)
+        no_field_is_written_empty(form, plain, data)
+        a_required_field_cannot_be_missing(form, plain)
+
+    holds()
+
+
+def what_is_written_is_read_back(value: CanonicalStruct, form: type[CanonicalStruct]) -> None:
+    data = encode(value)
+    assert decode(data, form, MIB) == value
+    assert encode_with_reference(decode_value(data, MIB)) == data
+
+
+def no_other_spelling_is_read(
+    value: CanonicalStruct, form: type[CanonicalStruct], plain: Any, data: st.DataObject
+) -> None:
+    wrong = encode_noncanonical_variant(
+        plain, *data.draw(st.sampled_from(list_noncanonical_variants(plain)), label="part")
+    )
+    with pytest.raises(DecodeError):
+        decode(wrong, form, MIB)
+    if 1 < len(plain) < SHORT_MAP:
+        head = encode(value)[:1]
+        parts = [encode_with_reference(k) + encode_with_reference(v) for k, v in plain.items()]
+        with pytest.raises(DecodeError):
+            decode(head + b"".join(parts[::-1]), form, MIB)
+
+
+def unknown_fields_are_passed_over_unless_they_are_critical(
+    value: CanonicalStruct, form: type[CanonicalStruct], plain: Any
+) -> None:
+    if form.__struct_config__.forbid_unknown_fields:
+        with pytest.raises(DecodeError):
+            decode(encode({**plain, "zz": 1}), form, MIB)
+        return
+    assert decode(encode({**plain, "zz": 1}), form, MIB) == value
+    critical = [*plain.get("critical", []), "zz"][-16:]
+    with pytest.raises(DecodeError):
+        decode(encode({**plain, "zz": 1, "critical": critical}), form, MIB)
+
+
+def no_field_is_written_empty(form: type[CanonicalStruct], plain: Any, data: st.DataObject) -> None:
+    absent = [f for f in fields_of(form) if not f.required and f.encode_name not in plain]
+    if not absent:
+        return
+    field = data.draw(st.sampled_from(absent), label="field")
+    nothing: tuple[Any, ...] = (0, False, "", b"", [], {})
+    for empty in nothing:
+        with pytest.raises(DecodeError):
+            decode(encode({**plain, field.encode_name: empty}), form, MIB)
+
+
+def a_required_field_cannot_be_missing(form: type[CanonicalStruct], plain: Any) -> None:
+    for field in fields_of(form):
+        if field.required:
+            with pytest.raises(DecodeError):
+                decode(encode({k: v for k, v in plain.items() if k != field.encode_name}), form, MIB)
+
+
+@given(st.lists(st.text("abc", max_size=3), min_size=1, unique=True))
+def test_a_partition_is_found_in_any_order_of_the_items(partitions: list[str]) -> None:
+    for listed in (partitions, sorted(partitions)):
+        group = PartitionGroup("a.example/a", tuple(OutputPartition(1, partition) for partition in listed))
+        assert [group.find_partition_index(partition) for partition in listed] == list(range(len(listed)))
+        assert group.find_partition_index("d") is None

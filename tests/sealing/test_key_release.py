@@ -1,0 +1,255 @@
+"""The writer's node gives a key only under a permit in force. The tests also ask in the place of a lying partner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+import comity
+from comity.node.access_checks import condition_table as clearance
+from comity.node.access_checks.request import Remedy, UnmetCondition
+from comity.node.client import CodedReason, MaterializationRequest, NodeError, StartRequest
+from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
+from comity.node.intents.execution import sealing_keys
+from comity.protocol.bodies.execution import ShareRelease
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.exchange.frames import KeysFrame
+from comity.protocol.exchange.sealing import compute_key_release_subject
+from comity.steps.node_access import attesting_client
+from fake_tpm import ROOT, FakeTpm
+from script_clinic import run_copy_step
+from sealed_study import (
+    RELEASED,
+    SEALED_POLICY,
+    build_marked_table,
+    create_sealed_study,
+    fetch_decryption_keys,
+)
+from study_coalitions import (
+    EAST,
+    INSTITUTE,
+    NORTH,
+    REFUSED,
+    SOUTH,
+    build_asset_rule,
+    run_study_harness,
+    use_founding_edition,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow_file
+
+STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
+
+
+@pytest.fixture
+def here():
+    with run_study_harness() as running:
+        yield running
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The requests of partners, each with a function that puts it to the writer again."""
+    seen, answer = [], sealing_keys.handle_peer_key_request
+
+    def for_peer(core, home, request):
+        seen.append((request, lambda changed: answer(core, home, changed)))
+        return answer(core, home, request)
+
+    monkeypatch.setattr(sealing_keys, "handle_peer_key_request", for_peer)
+    return seen
+
+
+def refusal(asked, **changes) -> str:
+    """Why the writer refuses the last request now; empty if it gives the keys."""
+    request, ask = asked[-1]
+    said = ask(msgspec.structs.replace(request, **changes))
+    return "" if isinstance(said, KeysFrame) else f"{said.code}: {said.detail}"
+
+
+@pytest.mark.quick
+def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, asked):
+    study = create_sealed_study(here)
+    north, institute = study.north, study.institute
+    old, _ = study.release(1), study.release(2)
+    got = fetch_decryption_keys(institute, institute.step("pooled", RELEASED))
+    assert {each.asset for each in got} == {RELEASED}
+    assert refusal(asked) == ""
+    assert len(north.list_records("study", "share_release")) == 1
+    assert "does not list the requested version" in refusal(asked, versions=(bytes.fromhex(old),))
+    assert "was not signed by the node" in refusal(asked, recipient=KeyUnwrapper().public)
+    assert "has no valid permit" in refusal(asked, permit=bytes(32))
+    assert fetch_decryption_keys(institute, institute.step("pooled")) == {}
+    with pytest.raises(NodeError, match=f"Only {NORTH} can run checks"):
+        institute.bridge.fetch_keys(
+            KeysRequest(Recipient(KeyUnwrapper().public), to_check=asked[0][0].versions[0].hex())
+        )
+
+    # The writer's own step cannot record a version under the seal of another.
+    answer, own = north.step("released"), KeyUnwrapper()
+    started = north.bridge.start_output(
+        StartRequest(answer.intent, "released", recipient=Recipient(own.public))
+    )
+    form = MaterializationRequest(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
+    for seal, code in ((next(iter(got)).seal, "form_invalid"), (b"", "store_not_sealing")):
+        with pytest.raises(NodeError) as raised:
+            north.bridge.record_materialization(replace(form, seal=seal))
+        assert raised.value.code == code
+
+    (credential,) = (
+        each for each in institute.reader().list_credentials() if each["member"] == institute.name
+    )
+    institute.comity("credential", "revoke", credential["credential"])
+    wait_until_truthy(lambda: north.list_records("study", "revocation"))
+    assert refusal(asked).startswith("adverse_held")
+
+
+def test_a_wrong_version_a_stricter_rule_and_a_missing_release_end_the_keys(here, asked):
+    study = create_sealed_study(here)
+    north, institute, both = study.north, study.institute, [study.north, study.institute]
+    version = study.release()
+    assert study.read_as_institute().equals(build_marked_table())
+    north.comity("verification", "publish", version, "--failed")
+    assert refusal(asked)
+
+    study.release(2)
+    permitted = institute.step("pooled", RELEASED)
+    assert fetch_decryption_keys(institute, permitted)
+    here.change_policy("study", both, SEALED_POLICY, build_asset_rule("pooled", REFUSED))
+    assert refusal(asked).startswith("permit_expired")
+    with pytest.raises(NodeError, match="members or policies have changed"):
+        fetch_decryption_keys(institute, permitted)
+
+    here.change_policy(
+        "study", both, SEALED_POLICY + f'[[releases]]\ndata_class = "health"\nrecipients = ["{NORTH}"]\n'
+    )
+    with pytest.raises(comity.ReadRefused, match=f"{NORTH} refused to provide the key"):
+        study.read_as_institute()
+    here.change_policy("study", both, SEALED_POLICY)
+    assert study.read_as_institute().equals(build_marked_table(2))
+    north.comity(*STANDING)
+    assert refusal(asked).startswith("permit_expired")
+
+
+def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(here, asked, caplog):
+    south, east = here.member(SOUTH), here.member(EAST)
+    study = create_sealed_study(here, SEALED_POLICY, "", south, east)
+    north, institute = study.north, study.institute
+    north.comity(*STANDING)
+    study.release()
+    assert study.read_as_institute().equals(build_marked_table())
+    north.stop()
+    with pytest.raises(comity.StepDeferred, match=f"only {NORTH} can provide it") as raised:
+        study.read_as_institute(wait_max_s=0.5)
+    assert (raised.value.outcome, raised.value.codes) == ("defer", ["writer_offline"])
+    assert f"s for {NORTH} to provide the keys" in caplog.text
+    # The writer has not voted on this permit.
+    permitted = institute.step("summary", RELEASED)
+    here.start(north)
+    here.wait_until_connected(institute, "study")
+    assert fetch_decryption_keys(institute, permitted)
+
+    north.comity("coalition", "dismiss", institute.name, "--out", here.place / "next.toml")
+    for member in (south, east, institute):
+        member.comity("coalition", "sign", here.place / "next.toml")
+    for member in (north, south, east):
+        member.comity("coalition", "join", here.place / "next.toml")
+    wait_until_truthy(lambda: refusal(asked))
+    with pytest.raises(comity.StepError):
+        study.read_as_institute(wait_max_s=0.0)
+
+
+def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, asked, monkeypatch):
+    study = create_sealed_study(here)
+    names = [f"p{number}" for number in range(12)]
+    with comity.step(
+        outputs=[comity.Asset("released", partition=p) for p in names],
+        **study.build_step_options(study.north),
+    ) as step:
+        for number, name in enumerate(names):
+            step.write("released", build_marked_table(number), partition=name)
+    lapsed = set()
+
+    def first_has_lapsed(request):
+        for core, _, permit in request.permits if request.use == "own_key" else ():
+            lapsed.update(() if lapsed else [permit.id])
+            yield from [UnmetCondition(CodedReason("permit_expired"), core)] * (permit.id in lapsed)
+
+    row = clearance.ConditionRow(first_has_lapsed, Remedy.NEW_DECISION, {})
+    monkeypatch.setattr(clearance, "CONDITION_TABLE", (row, *clearance.CONDITION_TABLE))
+    inputs = [comity.Asset(RELEASED, partition=each) for each in names]
+    with comity.step(inputs=inputs, outputs=["pooled"], **study.build_step_options(study.institute)) as step:
+        assert len(step.read(RELEASED)) == 3 * len(names)
+    assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
+
+
+def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monkeypatch):
+    rule = build_asset_rule(
+        "pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2"
+    )
+    study = create_sealed_study(here, SEALED_POLICY, rule)
+    institute, tpm, root = study.institute, FakeTpm(), here.place / "root.crt"
+    study.release()
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
+    root.write_bytes(ROOT.certificate)
+    institute.comity("reference", "publish", "--type", "tpm2", "--root", root)
+    institute.comity("reference", "endorse", "--type", "tpm2", root)
+    monkeypatch.setattr("comity.steps.lifecycle.permit_requests.FIRST_WAIT_S", 0.5)
+    with pytest.raises(comity.StepDeferred) as raised:
+        study.read_as_institute(wait_max_s=0.0)
+    institute.comity("reference", "publish", "--from-intent", raised.value.intent)
+    wait_until_truthy(lambda: len(study.north.list_records("study", "reference_values")) == 2)
+
+    step = run_copy_step(RELEASED, "pooled", **study.build_step_options(institute))
+    assert institute.get_latest_version("pooled")["governance"]["tier"] == 2
+    assert refusal(asked) == ""
+    assert "only to the process that was attested" in refusal(asked, attested=bytes(64))
+    with pytest.raises(NodeError, match="only to the process that was attested"):
+        fetch_decryption_keys(institute, institute.bridge.get_step(step.intent))
+
+
+def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
+    study, for_step = create_sealed_study(here), sealing_keys.prepare_input_keys
+    version = bytes.fromhex(study.release())
+    study.read_as_institute()
+    before = study.list_key_holders()
+    claim = ShareRelease(bytes(32), to=f"spiffe://{NORTH}/person/ada", versions=(version,), role="look")
+
+    def lie(core, *rest):
+        record = core.identity.signing_identity.create_record(
+            "share_release", claim, core.clock.now(), subject=(compute_key_release_subject(RELEASED),)
+        )
+        assert not core.publish([record], [NORTH], durable=True).rejected
+        return for_step(core, *rest)
+
+    monkeypatch.setattr(sealing_keys, "prepare_input_keys", lie)
+    study.read_as_institute()
+    wait_until_truthy(lambda: len(study.north.list_records("study", "share_release")) == 3)
+    assert study.list_key_holders() == before
+
+
+def test_files_with_the_same_plaintext_stand_in_unless_their_version_has_ended(here):
+    """Only before the fifth edition. From it on, no two sealed versions have the same digest."""
+    with use_founding_edition(Edition.FOURTH):
+        study = create_sealed_study(here)
+    north, copied = study.north, study.shared / f"{RELEASED}.parquet"
+    first, old = study.release(), copied.read_bytes()
+    study.release(publish=[])
+    assert study.read_as_institute().equals(build_marked_table())
+    assert (f"{INSTITUTE}/automation/dagster", "permit", 2) in study.list_key_holders()
+
+    # The store keeps the file of a version that was rolled back, because its plaintext is the right one.
+    third = study.release()
+    north.comity("verification", "publish", third, "--failed")
+    wait_until_truthy(lambda: north.get_latest_version("released")["actuation"] != third)
+    assert run_copy_step("released", "summary", **study.build_step_options(north)).versions
+
+    north.comity("verification", "publish", first, "--failed")
+    study.release()
+    copied.write_bytes(old)
+    with pytest.raises(comity.ReadRefused, match="none of this step's keys can decrypt it"):
+        study.read_as_institute()

@@ -1,0 +1,234 @@
+"""Shares in `comity uses`, the report, `why` and `release`: a fetch is shown as a fetch, and no copy is ever due."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+import trio
+
+import comity
+from agents import CredentialHolder
+from audit_scenario import read_decision_rows
+from comity.attestation.state_machines.releases import (
+    LISTED_APPROVALS_MAX,
+    is_delivered_by_node,
+    sign_version_release_approval,
+)
+from comity.node.api.context import run_generator_incrementally
+from comity.node.core.service import CoalitionService
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing.context import now
+from comity.node.web_ui.overview import OverviewBuilder
+from comity.protocol.serialization.body_decoding import decode_body
+from command_line import run_comity as command
+from in_process_nodes import create_signing_context
+from script_clinic import run_source_step
+from sealed_study import EACH_VERSION, MARKER, SEALED_POLICY, UNSEALED_POLICY, build_marked_table
+from shared_study import create_shared_study
+from shifted_clock import ShiftedClock
+from study_coalitions import INSTITUTE, NORTH, SOUTH, back_up_node, build_asset_rule, wait_until_truthy
+
+pytestmark = pytest.mark.slow_file
+RELEASE = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+
+
+def copy_records(study):
+    bodies = map(decode_body, study.north.list_records("study", "observation"))
+    return [body.parameters for body in bodies if is_delivered_by_node(body)]
+
+
+def report(study, name, *words):
+    """The rows about copies, and the page, of a report that verifies."""
+    folder = study.here.place / name
+    study.north.run_for_output("audit", "--out", folder, *words)
+    command("verify", folder)
+    return [row for row in read_decision_rows(folder) if not row["asked_at"]], (
+        folder / "report.html"
+    ).read_text()
+
+
+@pytest.fixture
+def exits(here, monkeypatch):
+    """Returns the recipients of copies on the clinic's first page."""
+    begin, services = CoalitionService.__init__, {}
+
+    def begun(service, core, runner):
+        begin(service, core, runner)
+        services[core.identity.member] = service
+
+    def listed():
+        service = services[NORTH]
+        answer = trio.from_thread.run(
+            run_generator_incrementally,
+            service,
+            OverviewBuilder().compute_overview(service.core),
+            trio_token=here._token,
+        )
+        return [way["to"] for way in answer["left"] if way["how"] == "copy"]
+
+    monkeypatch.setattr(CoalitionService, "__init__", begun)
+    return listed
+
+
+def assert_no_copy_is_due(*texts):
+    for words in ("sensor", "copy_approved", "next run", "no longer blocked", "Remove the copy"):
+        assert words not in " ".join(" ".join(texts).split())
+
+
+@pytest.mark.quick
+def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatch):
+    study, clock = create_shared_study(here), ShiftedClock(monkeypatch)
+    study.release(1)
+    study.read()
+    study.release(2)
+    study.read()
+    first = study.north.comity("uses", "released")["copies"][0]["at"]
+    clock.second = 100
+    study.read()
+
+    uses = study.north.comity("uses", "released")
+    copies = [(copy["to"], copy["generation"], copy["fetched"]) for copy in uses["copies"]]
+    assert (copies, uses["keys"]) == ([(INSTITUTE, 2, True), (INSTITUTE, 1, True)], [])
+    assert uses["copies"][0]["at"] >= first + 100
+    assert len(copy_records(study)) == 2
+    text = study.north.run_for_output("uses", "released")
+    assert f"{INSTITUTE} was sent the tables of 2 versions" in text
+    assert "keys" not in text
+    assert "received copies" not in text
+
+
+def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits):
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+    officer, north = study.create_release_officer(), study.north
+    study.release(1)
+    approved = officer("approve", "released", "--yes")
+    assert "can fetch this version" in approved
+    wait_until_truthy(lambda: copy_records(study))
+    assert_no_copy_is_due(
+        approved, north.run_for_output("why", "released"), north.run_for_output("release", "list")
+    )
+    assert north.comity("uses", "released")["copies"] == exits() == []
+    assert "cannot be recalled" not in north.run_for_output("release", "show", "released")
+    rows, page = report(study, "before", "--template", "gdpr-30")
+    assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
+    assert "Rows for copies sent to other organizations: 0." in page
+    assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" not in page
+
+    for _ in range(2):
+        study.read()
+    assert sorted("permit" in record for record in copy_records(study)) == [False, True]
+    (copy,) = north.comity("uses", "released")["copies"]
+    assert (copy["fetched"], len(copy["approved_by"]), exits()) == (True, 1, [INSTITUTE])
+    assert "cannot be recalled" in north.run_for_output("release", "show", "released")
+    rows, page = report(study, "after", "--template", "gdpr-30")
+    (row,) = (row for row in rows if row["outcome"] == "copied")
+    assert (row["recipient"], row["classes_left"], len(row["approved_by"])) == (INSTITUTE, ["health"], 1)
+    assert f"The node at {NORTH} sent the table {NORTH}/released to a step run by {INSTITUTE}." in row["text"]
+    assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" in page
+
+
+def test_a_result_is_fetched_again_after_its_approval_has_ended(here, monkeypatch):
+    """The ids of records are random, so several partitions try both orders of the release and the fetch."""
+    study, clock = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION), ShiftedClock(monkeypatch)
+    keys = list("abcdefgh")
+    outputs = [comity.Asset("released", partition=key) for key in keys]
+    with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
+        for key in keys:
+            step.write("released", build_marked_table(), partition=key)
+    study.create_release_officer()("approve", "released", "--yes", "--days", "1")
+    wait_until_truthy(lambda: len(study.institute.bridge.list_partner_assets()) == len(keys))
+    clock.second = 2 * 86_400
+    for _ in range(2):
+        with study.open_reading_step(
+            *(comity.Asset(f"{NORTH}/released", partition=key) for key in keys)
+        ) as step:
+            step.write("pooled", step.read(f"{NORTH}/released"))
+
+
+def test_a_result_with_the_most_approvals_is_fetched(here):
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+    study.release(1)
+    (row,) = study.north.comity("release", "list")
+    # All approvals arrive while the node has no file to release.
+    folder = (study.north.home / "shared").rename(here.place / "away")
+    sign_approvals(study, row, LISTED_APPROVALS_MAX)
+    folder.rename(study.north.home / "shared")
+    here.restart(study.north)
+    here.wait_until_connected(study.institute, "study")
+    wait_until_truthy(study.institute.bridge.list_partner_assets)
+    assert study.read().equals(build_marked_table(1))
+    assert [len(record) for record in copy_records(study)] == [16, 16]
+
+
+def sign_approvals(study, row, count):
+    held = CredentialHolder.create(study.north, "person").issue_credential(
+        "--class", "officer", "--action", "approve", "--asset", "*/**"
+    )
+    hand = create_signing_context(NodeDirectory(study.north.home).list_coalitions()[0])
+    author = hand.load_holder_identity(held.key, hand.load_credential(held.credential))
+    version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
+    for number in range(count):
+        hand.deliver(
+            sign_version_release_approval(author, version, digest, INSTITUTE, now() + 3_600 + number, now()),
+            None,
+        )
+
+
+def test_a_withdrawal_names_the_recipient_and_no_copy_to_delete(here):
+    obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
+    study = create_shared_study(
+        here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
+    )
+    people = comity.Asset("drafts/no", subject="name")
+    run_source_step(people, pd.DataFrame({"name": ["Bo"]}), **study.build_step_options(study.north))
+    study.release()
+    study.read()
+    run_source_step(people, pd.DataFrame({"name": ["Bo", MARKER]}), **study.build_step_options(study.north))
+    wait_until_truthy(lambda: study.list_shared_generations() == [])
+
+    old = wait_until_truthy(lambda: study.north.comity("uses", "released", "--made")["out_of_date"])[0]
+    assert (old["asset"], old["had"], old["copied"]) == (f"{NORTH}/released", [INSTITUTE, NORTH], 0)
+    _, page = report(study, "report", "--outcome", "copied")
+    assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>no known copies</td>" in page
+
+
+def test_no_copy_of_a_shared_asset_is_due_or_to_be_removed(here):
+    study = create_shared_study(here, UNSEALED_POLICY + RELEASE, "", here.member(SOUTH))
+    north = study.north
+    study.release()
+    approved = study.create_release_officer()("approve", "released", "--to", INSTITUTE)
+    assert "can fetch the asset" in approved
+    assert_no_copy_is_due(approved, north.run_for_output("why", "released"), north.run_for_output("waiting"))
+
+    study.read()
+    site = here.write_policy_files("stricter", UNSEALED_POLICY + RELEASE.replace('"*"', f'"{SOUTH}"'))
+    text = north.run_for_output("policy", "publish", site / "policy.toml", "--out", site / "epoch.toml")
+    assert_no_copy_is_due(text)
+
+
+def test_a_stopped_share_leaves_no_copy_due(here):
+    study = create_shared_study(here, UNSEALED_POLICY + RELEASE)
+    study.release()
+    study.north.comity("share", "released", "--stop")
+    study.create_release_officer()("approve", "released", "--to", INSTITUTE)
+    assert_no_copy_is_due(study.north.run_for_output("why", "released"))
+
+
+@pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
+def test_an_officer_sees_older_results_and_their_difference_from_the_nodes_files(here, text):
+    """The node's settings name no store."""
+    study = create_shared_study(here, text + EACH_VERSION, agents_data=(), agents_results="")
+    back_up_node(study.north)
+    officer = study.create_release_officer()
+    study.release(101)
+    officer("approve", "released", "--yes")
+    wait_until_truthy(lambda: copy_records(study))
+    older, _ = study.release(202), study.release(303)
+
+    rows, changes = officer("show", older).split("Changes since the last released version")
+    assert "202" in rows.partition("First rows")[2]
+    assert "202" in changes
+    (path,) = (study.north.home / "shared").rglob("2-*")
+    path.write_bytes(next((study.north.home / "shared").rglob("3-*")).read_bytes())
+    with pytest.raises(AssertionError, match="no readable file"):
+        officer("show", older)

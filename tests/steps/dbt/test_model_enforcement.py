@@ -1,0 +1,235 @@
+"""Models that are refused, or lose a part of their older table, although their new query is permitted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import duckdb
+import pytest
+from dbt_common.exceptions import DbtRuntimeError
+
+from comity.steps.dbt.governed_models import PermitEnforcer
+from comity.steps.dbt.internals import DbtModel
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
+from permits import build_permitted_output
+
+
+class Settings(dict[str, Any]):
+    def __init__(self, materialized: str, **settings: str) -> None:
+        super().__init__(settings)
+        self.materialized = materialized
+
+
+class Relation:
+    """The table or view `main.b`, or a copy of it."""
+
+    database, schema = "memory", "main"
+
+    def __init__(self, kind: str, identifier: str = "b") -> None:
+        self.type, self.identifier = kind, identifier
+
+    def incorporate(self, path: dict[str, str]) -> Relation:
+        return Relation(self.type, path["identifier"])
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.identifier}"
+
+
+class Warehouse:
+    """A database in memory that has an older `main.b`, as an adapter of dbt shows it."""
+
+    def __init__(self, database: duckdb.DuckDBPyConnection, folder: Path) -> None:
+        self.database, self.folder = database, folder
+        database.execute("create table b as select 1 as id, 'p' as name")
+
+    def query(self, sql: str) -> tuple[None, Any]:
+        try:
+            return None, self.database.execute(sql)
+        except duckdb.Error as exc:
+            raise DbtRuntimeError(str(exc)) from exc
+
+    def execute(self, sql: str, *, fetch: bool) -> tuple[None, Any]:
+        _, cursor = self.query(sql)
+        return None, SimpleNamespace(
+            column_names=[each[0] for each in cursor.description], rows=cursor.fetchall()
+        )
+
+    def build(
+        self,
+        sql: str,
+        config: Settings,
+        *,
+        permitted: str = "id",
+        kind: str = "duckdb",
+        anew: bool = False,
+        withheld_above: str = "",
+        mode: str = "restrict",
+    ) -> None:
+        """Let a new query be held to a permit for one column, or for all, as before dbt builds the model."""
+        relation = Relation(
+            "table" if config.materialized in ("incremental", "snapshot") else config.materialized
+        )
+        connections = SimpleNamespace(
+            add_select_query=self.query,
+            get_thread_connection=lambda: SimpleNamespace(transaction_open=True, handle=self.database),
+            commit=lambda: None,
+            rollback_if_open=lambda: None,
+        )
+        adapter = SimpleNamespace(
+            type=lambda: kind,
+            config=SimpleNamespace(credentials=SimpleNamespace(type=None)),
+            connections=connections,
+            execute=self.execute,
+            quote=str,
+            get_relation=lambda *place: relation if place[-1] == "b" else None,
+            cache_added=lambda _: None,
+            Relation=SimpleNamespace(create_from=lambda *_: relation),
+        )
+        node = SimpleNamespace(
+            unique_id="model.a.b",
+            resource_type="model",
+            language="sql",
+            compiled_code=sql,
+            config=config,
+            contract=SimpleNamespace(enforced=False),
+            database="memory",
+            schema="main",
+            alias="b",
+            depends_on=SimpleNamespace(nodes=["model.a.a"]),
+        )
+        context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
+        plan = DbtPlan(
+            {
+                "model.a.b": replace(
+                    build_permitted_output("north/b", permitted.split(), []),
+                    mode=mode,
+                    all_columns=mode == "execute" or not permitted,
+                )
+            },
+            [],
+            str(self.folder / "results"),
+        )
+        held = PermitEnforcer(plan)
+        held._withheld["model.a.a"].columns.update(withheld_above.split())
+        self.held, self.model = held, DbtModel(adapter, node, context)
+        held.on_before_build(self.model)
+        self.narrowed = node.compiled_code
+
+    def built(self) -> ModelResult:
+        self.held.on_after_build(self.model)
+        return ModelResultsFile(self.folder / "results").read_latest()["model.a.b"]
+
+
+@pytest.fixture
+def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
+    with duckdb.connect() as database:
+        yield Warehouse(database, tmp_path)
+
+
+def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
+    view = Settings("materialized_view")
+    warehouse.build("select 1 as id", view, anew=True)
+    with pytest.raises(DbtRuntimeError, match=r"column 'name'.* Run dbt with --full-refresh"):
+        warehouse.build("select 1 as id", view)
+
+
+def test_a_withheld_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
+    with pytest.raises(DbtRuntimeError, match="withholds column 'ID', which dbt uses to match existing rows"):
+        warehouse.build(
+            'select 1 as "ID", 2 as name', Settings("incremental", unique_key="Id"), permitted="name"
+        )
+
+
+def test_a_query_that_computes_with_a_withheld_column_of_its_own_table_is_refused(
+    warehouse: Warehouse,
+) -> None:
+    sql = "select 2 as id, 'q' as name where 3 > (select count({}) from main.b)"
+    warehouse.build(sql.format("id"), Settings("incremental"))
+    with pytest.raises(
+        DbtRuntimeError, match="withholds column 'name', which the model's query reads from its own"
+    ):
+        warehouse.build(sql.format("name"), Settings("incremental"))
+
+
+def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Warehouse) -> None:
+    warehouse.database.execute("create index by_id on b (id)")
+    warehouse.build("select 2 as id", Settings("incremental"))
+    found = warehouse.database.execute("select b.*, c.* from b, b__comity_withheld as c").fetchall()
+    assert found == [(1, None, 1, "p")]
+    assert warehouse.database.execute("select table_name from duckdb_indexes()").fetchall() == [("b",)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "mode", "said"),
+    [
+        ("select 1 as id", "restrict", "withholds some of the model's data"),
+        ("select 1 as id, 2 as more", "execute", "does not allow column 'more'"),
+    ],
+)
+def test_with_another_adapter_a_model_is_refused_before_it_is_built(
+    warehouse: Warehouse, sql: str, mode: str, said: str
+) -> None:
+    with pytest.raises(
+        DbtRuntimeError, match=f"{said}, but Comity cannot enforce that with the dbt snowflake adapter"
+    ):
+        warehouse.build(sql, Settings("table"), kind="snowflake", mode=mode)
+
+
+@pytest.mark.parametrize(("materialized", "keeps_rows"), [("table", False), ("dynamic_table", True)])
+def test_with_another_adapter_a_whole_model_is_recorded_without_a_digest(
+    warehouse: Warehouse, materialized: str, *, keeps_rows: bool
+) -> None:
+    sql = "select 1 as id, 'p' as name"
+    warehouse.build(sql, Settings(materialized), kind="snowflake", mode="execute", permitted="id name")
+    built = warehouse.built()
+    assert warehouse.narrowed == sql
+    assert (built.bound_by, built.columns, built.rows, built.keeps_rows) == (
+        "nothing",
+        ["id", "name"],
+        1,
+        keeps_rows,
+    )
+
+
+def test_an_older_table_may_keep_an_emptied_enum(warehouse: Warehouse) -> None:
+    warehouse.database.execute("alter table b alter name type enum('p')")
+    warehouse.build("select 2 as id", Settings("incremental"))
+    assert warehouse.built().columns == ["id"]
+
+
+@pytest.mark.slow
+def test_a_full_refresh_does_not_rebuild_a_snapshot(warehouse: Warehouse) -> None:
+    warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
+    assert warehouse.database.execute("from b").fetchall() == [(1, None)]
+
+
+def test_the_type_of_an_emptied_column_lists_no_values(warehouse: Warehouse) -> None:
+    warehouse.build("select 1 as id, 'Ada'::enum('Ada') as name", Settings("table", indexes="name"))
+    assert warehouse.database.sql(warehouse.narrowed).types == ["INTEGER", "VARCHAR"]
+
+
+def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_above(
+    warehouse: Warehouse,
+) -> None:
+    warehouse.build("select 2 as id", Settings("incremental"), permitted="")
+    with pytest.raises(DbtRuntimeError, match="existing rows contain values in column 'name'"):
+        warehouse.build("select 2 as id", Settings("incremental"), permitted="", withheld_above="name")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
+def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
+    with pytest.raises(DbtRuntimeError, match="Comity: north/b: Column 'id' contains nested fields"):
+        warehouse.build(sql, Settings("view"))
+
+
+def test_nested_fields_of_a_hook_are_taken_back(warehouse: Warehouse) -> None:
+    warehouse.build("select 1 as id", Settings("table"))
+    warehouse.database.execute("create or replace table b as select {'name': 'p'} as id")
+    with pytest.raises(DbtRuntimeError, match="Column 'id' contains nested fields"):
+        warehouse.built()
+    assert warehouse.database.execute("from b").fetchall() == [(None,)]

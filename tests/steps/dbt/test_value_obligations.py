@@ -1,0 +1,387 @@
+"""Obligations about values give the same table in pandas, Arrow, CSV, DuckDB and PostgreSQL."""
+
+from __future__ import annotations
+
+import io
+import random
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import nullcontext
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import duckdb
+import pandas as pd
+import psycopg2
+import pyarrow as pa
+import pyarrow.csv
+import pytest
+from dbt_common.exceptions import DbtRuntimeError
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.steps.dbt import relation_content
+from comity.steps.dbt.governed_models import BuiltRelation, PermitEnforcer
+from comity.steps.dbt.plan import DbtPlan, read_plan, write_plan
+from comity.steps.dbt.restricting import restrict_model_query
+from comity.steps.enforcement.checking import require_within_permit
+from comity.steps.enforcement.obligations import has_person_count_obligation
+from comity.steps.enforcement.restriction import _restrict_whole_table, restrict_table
+from comity.steps.storage.content_digest import compute_content_digest
+from comity.steps.storage.files.storage import read_written_cells
+from comity.steps.tables import batches
+from comity.steps.tables.formats import UnwritableError
+from dbt_adapter import FakeDbtAdapter, quote_identifier
+from permits import build_permitted_output
+from postgresql_server import run_postgresql
+
+pytestmark = pytest.mark.xdist_group("dbt")
+
+EXAMPLES = 80
+UUIDS = [str(UUID(int=7**40 + each)) for each in range(3)]
+TEXTS = ["", "ab", "AB", "abc", " ab ", "4711", "äö😀", 'it\'s "%s", \\.', "a\nb", "no"]
+MOMENTS = [datetime(1999, 12, 31, 23, 30), datetime(2000, 1, 1), datetime(2000, 1, 1, 0, 0, 0, 1)]  # noqa: DTZ001
+PSEUDONYMS = [("pseudonym", {}), ("pseudonym", {"key": "shared"})]
+LISTS = [("without_listed", {"list": "them"}), ("only_listed", {"list": "them"})]
+PERIODS = [("coarser", {"to": "year"}), ("coarser", {"to": "month"})]
+STEPS = [("coarser", {"step": 7}), ("coarser", {"step": 100}), ("fixed", {"value": 5})]
+FLAG = [("without_flagged", {})]
+CUTS = [("coarser", {"first": 2}), ("fixed", {"value": "it's {{ 1 }} \\ %s"})]
+COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
+    'The "text"': ("text", pa.string(), TEXTS, [*PSEUDONYMS, *LISTS, *FLAG, *CUTS]),
+    "original": ("bigint", pa.int64(), [0, 1, -1, 4711, 2**40], [*PSEUDONYMS, *LISTS, *FLAG, *STEPS]),
+    "uuid": ("uuid", pa.string(), UUIDS, [*PSEUDONYMS, *LISTS]),
+    "day": ("date", pa.date32(), [date(1984, 3, 12), date(1984, 12, 31)], [*PSEUDONYMS, *LISTS, *PERIODS]),
+    "moment": ("timestamp", pa.timestamp("us"), MOMENTS, [*PERIODS, *FLAG]),
+    "zoned": (
+        "timestamptz",
+        pa.timestamp("us", "UTC"),
+        [each.replace(tzinfo=UTC) for each in MOMENTS],
+        PERIODS,
+    ),
+    "amount": ("decimal(9, 2)", pa.decimal128(9, 2), [*map(Decimal, ["-0.01", "99.99", "100.00"])], STEPS),
+    "changed": ("float8", pa.float64(), [0.0, -0.1, 99.99999999999999, 100.0, 1e15], [*STEPS, *FLAG]),
+    "flag": ("boolean", pa.bool_(), [True, False], FLAG),
+}
+"""For each column: its type in SQL and in Arrow, its values, and the obligations that fit."""
+LISTED = b"".join(
+    hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
+)
+VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": FilterListValues(b"list", LISTED)})
+
+
+class Database(FakeDbtAdapter):
+    """A database that loads the columns of this test, and builds models of them."""
+
+    def load(self, table: pa.Table) -> None:
+        columns = ", ".join(f"{quote_identifier(name)} {COLUMNS[name][0]}" for name in table.column_names)
+        self.run(f"drop table if exists given; create table given ({columns})")
+        if self.kind == "duckdb":
+            self.cursor.from_arrow(table).insert_into("given")
+        else:
+            self.cursor.copy_expert("copy given from stdin (format csv, header)", io.BytesIO(csv_of(table)))
+
+    def build(self, sql: str, terms: list[CodedReason], columns: Any = ()) -> tuple[list[Any], int]:
+        """The rows of a model under a permit, and the number of those that are withheld."""
+        model, plan = self.create_model(sql), build_permitted_output("north/built", columns, terms, VALUES)
+        found = restrict_model_query(model, plan)
+        self.run(f"drop table if exists built; create table built as {model.sql}")
+        self.logged.append(model.sql)
+        model.engine.drop_temporaries()
+        # A check of persons needs functions and temporary tables. They end with the transaction that it has in dbt.
+        with (
+            model.engine.open_transaction(writes=False)
+            if has_person_count_obligation(plan)
+            else nullcontext()
+        ):
+            require_within_permit(BuiltRelation(model), plan)
+        return self.run("select * from built").fetchall(), found.rows
+
+
+@pytest.fixture(scope="module")
+def databases() -> Iterator[dict[str, Database]]:
+    with run_postgresql("Asia/Tokyo") as url, duckdb.connect(config={"threads": 1}) as duck:
+        connection = psycopg2.connect(host=url.partition("host=")[2], user="comity", dbname="postgres")
+        connection.autocommit = True
+        duck.execute("set timezone = 'Asia/Tokyo'")
+        yield {"duckdb": Database("duckdb", duck), "postgres": Database("postgres", connection.cursor())}
+        connection.close()
+
+
+@pytest.fixture(params=["duckdb", "postgres"])
+def database(request: pytest.FixtureRequest, databases: dict[str, Database]) -> Database:
+    return databases[request.param]
+
+
+def csv_of(table: pa.Table) -> bytes:
+    lines = io.BytesIO()
+    pyarrow.csv.write_csv(table, lines)
+    return lines.getvalue()
+
+
+def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
+    chance = random.Random(seed)
+    names, size = chance.sample(list(COLUMNS), chance.randint(2, 4)), chance.choice([0, 1, 12, 30, 30, 30])
+    table = pa.table(
+        {
+            name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
+            for name in names
+        }
+    )
+    terms = []
+    for name in names:
+        for code, more in chance.sample([*COLUMNS[name][3], ("fixed", {})], chance.choice([0, 1, 1, 2])):
+            if code not in [term.code for term in terms if term.parameters["column"] == name]:
+                terms.append(CodedReason(code, {"column": name, **more}))
+    if chance.random() < 0.4:
+        terms.append(
+            CodedReason("min_group_rows", {"column": chance.choice(names), "rows": chance.randint(2, 5)})
+        )
+        if names[0] in ('The "text"', "original", "uuid", "day"):
+            terms[-1].parameters.update(distinct=names[0], rows=2)
+    if "amount" in names and chance.random() < 0.4:
+        terms.append(CodedReason("min_count", {"column": "amount", "least": 99}))
+    columns = names[: chance.randint(1, len(names))] if chance.random() < 0.4 else names
+    return table, PermittedOutput(
+        "north/built", "", "restrict", columns, columns == names, terms, values=VALUES
+    )
+
+
+def cell(value: Any) -> Any:
+    """A value in one form, whatever its type is. CSV has no difference between null and the empty text."""
+    if isinstance(value, str):
+        for read in ({"true": True, "false": False}.__getitem__, Decimal, datetime.fromisoformat):
+            try:
+                return cell(read(value))
+            except (KeyError, ArithmeticError, ValueError):
+                continue
+    if isinstance(value, float):
+        return Decimal(repr(value))
+    if type(value) is date:
+        return datetime.fromisoformat(value.isoformat())
+    return str(value) if isinstance(value, UUID) else value
+
+
+def cells(rows: Any, *, as_csv: bool = False) -> Counter[Any]:
+    return Counter(tuple(None if as_csv and value == "" else cell(value) for value in row) for row in rows)
+
+
+def in_memory(result: Any) -> tuple[list[Any], int]:
+    table = batches.collect_table(result.table)
+    return [tuple(row.values()) for row in table.to_pylist()], result.rows_withheld
+
+
+@pytest.mark.slow
+def test_every_way_gives_the_same_table(
+    databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+) -> None:
+    """An ordinary run skips an example with several rows if each obligation has met its column before."""
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
+    monkeypatch.setattr(batches, "BATCH_ROWS", 7)
+    seen, covered = Counter[str](), set[str]()
+    for seed in range(EXAMPLES):
+        table, permitted = example(seed)
+        pairs = {str((term.code, term.parameters | {"rows": 0})) for term in permitted.obligations}
+        if len(table) > 1 and pairs <= covered and not thorough:
+            continue
+        rows, withheld = in_memory(_restrict_whole_table(table, permitted))
+        if len(rows) > 1:
+            covered |= pairs
+        in_parts = restrict_table(table, permitted)
+        seen["batches"] += isinstance(in_parts.table, batches.BatchedTable)
+        # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
+        frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
+        ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restrict_whole_table(frame, permitted))}
+        # engines/test_arrow_parity.py compares the engines on the other types.
+        for kind, database in databases.items() if thorough or "uuid" in table.column_names else ():
+            database.load(table)
+            ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
+        for way, (actual, count) in ways.items():
+            assert (cells(actual), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
+        rows_of_csv, _ = in_memory(_restrict_whole_table(without_empty_texts(table), permitted))
+        actual, _ = in_memory(
+            _restrict_whole_table(read_written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
+        )
+        assert cells(actual, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
+        seen.update(term.code for term in permitted.obligations if rows)
+    assert len(+seen) == 9, "each obligation has to meet rows that stay"
+    logged = "".join(databases["duckdb"].logged + databases["postgres"].logged)
+    # The random name of a temporary table can contain a year.
+    logged = re.sub(r"comity_[0-9a-f]{16}", "comity", logged)
+    assert not any(each in logged for each in (UUIDS[0], "1984", "it's", "p_", VALUES.keys["own"].hex()))
+    tables = "select count(*) from information_schema.tables where table_name like 'comity%'"
+    assert [each.run(tables).fetchall() for each in databases.values()] == [[(0,)], [(0,)]]
+
+
+def without_empty_texts(table: pa.Table) -> pa.Table:
+    rows = [
+        {name: None if value == "" else value for name, value in row.items()} for row in table.to_pylist()
+    ]
+    return pa.Table.from_pylist(rows, table.schema)
+
+
+def term(code: str, **more: Any) -> list[CodedReason]:
+    return [CodedReason(code, {"column": "a", **more})]
+
+
+@pytest.mark.slow
+def test_a_query_with_other_values_at_each_read_loses_no_row(database: Database) -> None:
+    rows, withheld = database.build(
+        "select random() as a from generate_series(1, 9)", term("coarser", step=5)
+    )
+    assert (rows, withheld) == ([(0.0,)] * 9, 0)
+
+
+def test_a_collation_does_not_merge_values(databases: dict[str, Database]) -> None:
+    sql = "select a collate nocase as a from (values ('ab'), ('AB')) as given(a)"
+    assert databases["duckdb"].build(sql, term("only_listed", list="them")) == ([("ab",)], 1)
+
+
+def test_a_rounded_value_that_exceeds_its_type_is_refused_or_gets_a_wider_one(database: Database) -> None:
+    given = "select cast(-9.1234 as decimal(5, 4)) as a", term("coarser", step=100)
+    if database.kind == "postgres":
+        assert database.build(*given) == ([(-100,)], 0)
+        return
+    with pytest.raises(UnwritableError, match="column 'a'") as refused:
+        database.build(*given)
+    assert "1234" not in str(refused.to_json)
+
+
+def test_an_enum_is_a_text(database: Database) -> None:
+    database.run("create type mood as enum ('glad', 'sad')")
+    assert database.build("select cast('sad' as mood) as a", term("coarser", first=1)) == ([("s",)], 0)
+
+
+@pytest.mark.parametrize(
+    ("value", "terms", "said"),
+    [
+        ("cast('12:34' as time)", term("pseudonym"), "column 'a', but its type is time"),
+        ("1234", term("coarser", first=2), "column 'a', but .* leading zeros"),
+        ("'1234 secret'", term("coarser", to="year"), "column 'a', but .* not a date"),
+        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "The model's query failed: "),
+        (
+            "1234",
+            [CodedReason("without_flagged", {"column": "b"})],
+            "on 'b', but the table has no such column",
+        ),
+    ],
+)
+def test_a_refusal_names_the_column_and_no_value(
+    database: Database, value: str, terms: Any, said: str, tmp_path: Path
+) -> None:
+    plan = DbtPlan(
+        {"model": build_permitted_output("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES
+    )
+    with pytest.raises(DbtRuntimeError, match=f"north/built: .*{said}") as refused:
+        PermitEnforcer(plan).on_before_build(
+            database.create_model(f"select {value} as a from generate_series(1, 2) as g(n)")
+        )
+    assert "1234" not in str(refused.to_json)
+
+
+@pytest.mark.parametrize(
+    ("sql", "settings", "cure"),
+    [
+        ("select 1 as a", {"materialized": "view"}, "as view. Set materialized='table'"),
+        ("select 1 as a", {"materialized": "materialized_view"}, "Set materialized='table'"),
+        ("select 1 as a", {"materialized": "snapshot"}, "Set materialized='table'"),
+        (
+            "select 1 as a",
+            {"materialized": "incremental", "incremental_strategy": "microbatch"},
+            "as microbatch",
+        ),
+        ("select 1 as a", {"materialized": "incremental"}, "--full-refresh"),
+        ("select a from built", {}, "its own table"),
+        ("select 1 as a", {"sql_header": "set timezone = 'UTC';"}, "pre_hook"),
+    ],
+)
+def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure: str) -> None:
+    model = Database("duckdb", None).create_model(sql, exists=True, **settings)
+    with pytest.raises(
+        UnwritableError, match=f"pseudonym, so the table must be fully rebuilt.*{cure}.*remains unchanged"
+    ):
+        restrict_model_query(model, build_permitted_output("north/built", [], term("pseudonym"), VALUES))
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [term("pseudonym"), term("coarser", first=1), term("fixed"), term("without_listed", list="them")],
+)
+def test_original_values_in_a_built_table_are_found(database: Database, terms: Any) -> None:
+    database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
+    with pytest.raises(UnwritableError, match=r"contains (values in|rows .* on) column 'a'"):
+        require_within_permit(
+            BuiltRelation(database.create_model("")), build_permitted_output("north/built", [], terms, VALUES)
+        )
+
+
+def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
+    plan = DbtPlan({}, [], "results", VALUES)
+    write_plan(tmp_path / "plan", plan)
+    assert (tmp_path / "plan").stat().st_mode & 0o077 == 0
+    assert read_plan(tmp_path / "plan") == plan
+    assert not (tmp_path / "plan").exists()
+
+
+def test_no_enum_is_left_that_names_a_person_who_was_left_out(database: Database) -> None:
+    database.run("create type person as enum ('ab', 'cd')")
+    rows = "select x, array[x] as y from (values (cast('ab' as person)), (cast('cd' as person))) as t(x)"
+    terms = [CodedReason("without_listed", {"column": "x", "list": "them"})]
+    assert database.build(rows, terms) == ([("cd", ["cd"])], 1)
+    kinds = database.run(
+        "select cast(pg_typeof(x) as text), cast(pg_typeof(y) as text) from built"
+    ).fetchall()
+    assert kinds in ([("text", "text[]")], [("varchar", "varchar[]")])
+
+
+def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]) -> None:
+    rows = "select cast(x as enum('ab', 'cd')) as x from unnest(['ab', 'cd', 'cd']) as t(x)"
+    terms = [CodedReason("min_group_rows", {"column": "x", "rows": 2})]
+    assert databases["duckdb"].build(rows, terms) == ([("cd",), ("cd",)], 1)
+    assert databases["duckdb"].run("select distinct typeof(x) from built").fetchall() == [("VARCHAR",)]
+
+
+@pytest.mark.slow
+def test_no_function_with_a_key_outlasts_its_model(databases: dict[str, Database]) -> None:
+    database = databases["duckdb"]
+    database.build("select 'ab' as a", term("pseudonym"))
+    with pytest.raises(UnwritableError):
+        database.build("select 'no date' as a", term("coarser", to="year"))
+    assert not database.run("from duckdb_functions() where function_name like 'comity%'").fetchall()
+
+
+@pytest.mark.parametrize(("bound", "most"), [("ROWS_MAX", 3), ("BYTES_MAX", 300)])
+def test_a_large_model_has_the_digest_of_its_engine(
+    database: Database, bound: str, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relation_content, bound, most)
+    rows = "select repeat('a', 100) as a from generate_series(1, {})"
+    found, engine = [], database.create_model("").engine
+    for count in (3, 4):
+        database.run(f"drop table if exists built; create table built as {rows.format(count)}")
+        with engine.open_transaction(writes=False):
+            found.append(relation_content.measure_relation(engine, "built", should_hash=True))
+    small, large = found
+    assert small == compute_content_digest(pa.table({"a": ["a" * 100] * 3}))
+    assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)
+
+
+def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
+    with duckdb.connect() as connection:
+        connection.execute(
+            "create table built as select 'p_' || md5('a') as id; create view seen as from built"
+        )
+        model = FakeDbtAdapter("duckdb", connection).create_model("from seen", exists=True)
+        with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
+            restrict_model_query(
+                model,
+                build_permitted_output(
+                    "north/built", [], [CodedReason("pseudonym", {"column": "id"})], VALUES
+                ),
+            )

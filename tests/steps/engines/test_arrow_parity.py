@@ -1,0 +1,268 @@
+"""Every engine publishes the rows that `restriction.py` leaves in memory, and refuses what it refuses."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
+from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.engines.connections import connect_engine, open_table
+from comity.steps.engines.restricting import restrict_query
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
+from comity.steps.tables.formats import UnwritableError
+from distinct_person_cases import DISTINCT_PERSON_CASES, VISITS_WITH_ID_VARIANTS
+from distinct_person_cases import build_ward_permit as permit_for
+from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, publish_test_query
+from warehouses import create_warehouse
+
+THOROUGH = 25
+"""So many times as many examples."""
+ASSET = "north/export"
+EARLIER = "p_" + "0123456789abcdef" * 2
+TEXTS = ["", "ab", "AB", "ab ", "abc", "4711", "äö😀", 'it\'s "%s", \\.', "\\N", "a\nb", "no", EARLIER]
+MOMENTS = [datetime(1999, 12, 31, 23, 30), datetime(2000, 1, 1), datetime(2000, 1, 1, 0, 0, 0, 1)]  # noqa: DTZ001
+FLOATS = [0.0, -0.1, 99.99999999999999, 100.0, 1e15, math.nan, math.inf]
+
+PSEUDONYMS = [("pseudonym", {}), ("pseudonym", {"key": "shared"})]
+LISTS = [("without_listed", {"list": "them"}), ("only_listed", {"list": "them"})]
+PERIODS = [("coarser", {"to": "year"}), ("coarser", {"to": "month"})]
+NUMBERS = [
+    ("coarser", {"step": 7}),
+    ("fixed", {"value": 5}),
+    ("min_count", {"least": 1}),
+    ("min_count", {"least": 100}),
+]
+CUTS = [("coarser", {"first": 2}), ("fixed", {"value": "it's \\ %s"})]
+ALWAYS = [
+    ("without_flagged", {}),
+    ("fixed", {}),
+    ("min_group_rows", {"rows": 2}),
+    ("min_group_rows", {"rows": 5}),
+]
+ANY = [*PSEUDONYMS, *LISTS, *PERIODS, *NUMBERS, *CUTS]
+COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
+    'the "text"': ("text", pa.string(), TEXTS, [*PSEUDONYMS, *LISTS, *CUTS]),
+    "any_case": ("text", pa.string(), ["ab", "AB", "Ab", "no"], [*PSEUDONYMS, *LISTS, *CUTS]),
+    "digits": ("text", pa.string(), ["0", "1", "1984", "12.5", "1e3"], [*PSEUDONYMS, *NUMBERS]),
+    "comity_stays": ("whole", pa.int64(), [0, 1, -1, 4711, 2**62 + 1], [*PSEUDONYMS, *LISTS, *NUMBERS]),
+    "day": ("date", pa.date32(), [date(1984, 3, 12), date(1984, 12, 31)], [*PSEUDONYMS, *LISTS, *PERIODS]),
+    "moment": ("time", pa.timestamp("us"), MOMENTS, PERIODS),
+    "zoned": ("zoned", pa.timestamp("us", "UTC"), [each.replace(tzinfo=UTC) for each in MOMENTS], PERIODS),
+    "k": ("decimal(9, 2)", pa.decimal128(9, 2), [*map(Decimal, ["-0.01", "99.99", "100.00"])], NUMBERS),
+    "changed": ("fraction", pa.float64(), FLOATS, NUMBERS),
+    "v": ("boolean", pa.bool_(), [True, False], NUMBERS[2:3]),
+}
+"""For each column: its type in SQL and in Arrow, its values, and the obligations that fit.
+
+Some names are those that Comity's own statements use.
+"""
+LISTED = b"".join(hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
+
+
+def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
+    chance = random.Random(seed)
+    names, size = (
+        chance.sample(list(COLUMNS), chance.randint(2, 4)),
+        chance.choice([0, 1, 12, 30, 30, 30, 30]),
+    )
+    table = pa.table(
+        {
+            name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
+            for name in names
+        }
+    )
+    terms = [
+        CodedReason(code, {"column": name, **more})
+        for name in names
+        for code, more in chance.sample(
+            ANY if chance.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], chance.choice([0, 1, 1, 2])
+        )
+    ]
+    for term in terms:
+        if term.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
+            "v",
+            "zoned",
+            "moment",
+        ):
+            term.parameters.update({"distinct": person} if seed % 2 else {})
+    before = MaskedColumn("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
+    values = PermitValues(
+        {"own": b"o" * 32, "shared": b"s" * 32},
+        {"them": FilterListValues(b"list", LISTED)},
+        {ASSET: UpstreamMasking([before])} if chance.random() < 0.4 else {},
+    )
+    columns, keys = chance.choice([names, names[:1], names[1:], []]), ""
+    if not columns and chance.random() < 0.7:
+        keys = compute_column_key(escape_column_name(names[-1])).hex()
+    is_all = not keys and columns in (names, [])
+    return table, PermittedOutput(ASSET, "", "restrict", columns, is_all, terms, keys, values)
+
+
+def query_of(table: pa.Table, warehouse, kinds=None) -> str:
+    """A query that gives the rows of a table, with the names that the engine makes of words without quotes."""
+    with connect_engine(warehouse.connection, "the test") as engine:
+        rows = [
+            ", ".join("null" if value is None else engine.quote_literal(str(value)) for value in row.values())
+            for row in table.to_pylist()
+        ]
+        columns = []
+        for number, name in enumerate(table.column_names):
+            kind = kinds[name] if kinds else COLUMNS[name][0]
+            value = f"cast(c{number} as {engine.widest_types.get(kind, kind)})"
+            if name == "any_case":
+                value = ENGINES[warehouse.dialect].any_case.replace("{0}", value)
+            columns.append(f"{value} as {engine.quote_identifier(engine.resolve_unquoted_name(name))}")
+        # The first row gives each column the type of texts.
+        first = ", ".join([engine.cast("null", "text")] * table.num_columns)
+    given = ", ".join([f"(0, {first})", *(f"(1, {row})" for row in rows)])
+    named = ", ".join(f"c{number}" for number in range(table.num_columns))
+    return f"select {', '.join(columns)} from (values {given}) as given (counts, {named}) where counts = 1"
+
+
+def counted(rows) -> Counter[tuple[Any, ...]]:
+    return Counter(tuple("NaN" if value != value else value for value in row) for row in rows)  # noqa: PLR0124
+
+
+def in_memory(table: pa.Table, permit: PermittedOutput) -> object:
+    kept = restrict_table(table, permit)
+    rows = counted(row.values() for row in kept.table.to_pylist())
+    return kept.table.column_names, rows, kept.rows_withheld, kept.columns_withheld
+
+
+def in_engine(warehouse, name: str, table: pa.Table, permit: PermittedOutput) -> object:
+    found = publish_test_query(warehouse, name, query_of(table, warehouse), permit)
+    withheld = tuple(sorted(each.lower() for each in found.restricted.columns_withheld))
+    rows = warehouse.rows(name)
+    assert found.contents[""].rows == len(rows)
+    names = [each.lower() for each in found.contents[""].columns]
+    return names, counted(rows), found.restricted.rows_withheld, withheld
+
+
+def outcome(function, *arguments) -> object:
+    try:
+        return function(*arguments)
+    except UnwritableError as exc:
+        return exc.cause.code
+
+
+@pytest.fixture(params=FAST_ENGINES)
+def warehouse(request):
+    new = create_warehouse(request.param)
+    new.run(ENGINES[request.param].prepare)
+    return new
+
+
+@pytest.mark.slow
+@in_every_engine
+def test_random_tables_under_random_permits(warehouse, thorough):
+    for seed in range(ENGINES[warehouse.dialect].examples * (THOROUGH if thorough else 1)):
+        table, permit = example(seed)
+        found = outcome(in_engine, warehouse, f"t{seed}", table, permit)
+        assert found == outcome(in_memory, table, permit), (seed, permit)
+
+
+def term(code: str, column: str, **more: Any) -> CodedReason:
+    return CodedReason(code, {"column": column, **more})
+
+
+CHAIN = {"comity_stays": [0, 0, 1, 1, 2, 2, 7, 7], "digits": ["0", "1", "1", "2", "2", "3", "9", "9"]}
+RARE = {
+    "collation": ({"any_case": ["ab", "AB", "no", "no"]}, [term("min_group_rows", "any_case", rows=2)]),
+    "passes": (CHAIN, [term("min_group_rows", name, rows=2) for name in CHAIN]),
+    "two columns": (
+        {
+            "any_case": ["ab", "AB", *["no"] * 6, None, None],
+            "changed": [1.0] * 4 + [None, math.nan] * 2 + [1.0] * 2,
+        },
+        [CodedReason("min_group_rows", {"columns": "changed|any_case", "rows": 2})],
+    ),
+    "a class": (
+        {"v": [True, False], "digits": ["1", "2"]},
+        [
+            CodedReason("without_flagged", {"class": "a", "_keys": compute_column_key("v").hex()}),
+            CodedReason(
+                "fixed",
+                {"class": "b", "_keys": compute_column_key("digits").hex(), "text": "_x0020_'_x00E4__x005C_"},
+            ),
+        ],
+    ),
+    "left out before": (
+        {"v": [True, False, False], "changed": [0.5, 1.0, 2.0], "digits": ["x", "1", "2"]},
+        [
+            term("without_flagged", "v"),
+            term("without_listed", "changed", list="them"),
+            term("coarser", "digits", step=2),
+        ],
+    ),
+    "no numbers": ({"digits": ["7", " 7"]}, [term("min_count", "digits", least=1)]),
+    "not a number": (
+        {"changed": [math.nan, math.nan, 100.0, 100.0, 99.99999999999999]},
+        [term("min_group_rows", "changed", rows=2)],
+    ),
+    "earlier": ({'the "text"': [EARLIER, "ab", "", None]}, [term("pseudonym", 'the "text"')]),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", RARE)
+def test_cases_that_chance_seldom_finds(warehouse, case):
+    columns, terms = RARE[case]
+    table = pa.table({name: pa.array(values, COLUMNS[name][1]) for name, values in columns.items()})
+    values = next(each.values for _, each in map(example, range(99)) if each.values.earlier)
+    permit = PermittedOutput(ASSET, "", "restrict", list(columns), True, terms, values=values)
+    assert outcome(in_engine, warehouse, "t", table, permit) == outcome(in_memory, table, permit)
+
+
+@pytest.mark.slow
+def test_every_engine_counts_persons_alike(warehouse, thorough):
+    is_fast = thorough or ENGINES[warehouse.dialect].examples > 6
+    for number, (columns, permit, expected) in enumerate(
+        list(DISTINCT_PERSON_CASES.values())[: None if is_fast else 1]
+    ):
+        table = pa.table(columns)
+        kinds = {pa.string(): "text", pa.int64(): "whole", pa.float64(): "fraction"}
+        query = query_of(table, warehouse, {each.name: kinds[each.type] for each in table.schema})
+        found = outcome(publish_test_query, warehouse, f"p{number}", query, permit)
+        if isinstance(expected, str):
+            assert found == expected
+        else:
+            assert counted(warehouse.rows(f"p{number}")) == counted(zip(*expected.values(), strict=True)), (
+                number
+            )
+
+
+def test_a_look_at_a_written_table_counts_persons(warehouse):
+    table = pa.table(VISITS_WITH_ID_VARIANTS)
+    warehouse.run(
+        f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(VISITS_WITH_ID_VARIANTS, 'text'))}"
+    )
+    with open_table(warehouse.table("t"), "asset") as target:
+        with pytest.raises(
+            UnwritableError, match=r"(?i)19 rows that the permit filters out with min_group_rows on 'ward'"
+        ):
+            inspect_table_after_step(target, permit_for("ward patient"), {"": {}}, "", TableStateBeforeStep())
+        with pytest.raises(UnwritableError, match="cannot verify these obligations by inspecting"):
+            inspect_table_after_step(target, permit_for("ward"), {"": {}}, "", TableStateBeforeStep())
+
+
+def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
+    table = pa.table(CHAIN)
+    terms = [*RARE["passes"][1], term("min_count", "digits", least=1)]
+    permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)
+    rows = f"({query_of(table, warehouse)})"
+    with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
+        query = restrict_query(engine, rows, permit, for_view=True).build_select()
+    assert counted(warehouse.run(query)) == in_memory(table, permit)[1]

@@ -1,0 +1,224 @@
+"""The rule against subtraction: its bounds, persons set aside, samples, limits, the cache, and data cuts."""
+
+import itertools
+import sqlite3
+
+import msgspec
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from comity.protocol.pooling.terms import Column, TableTerms
+from comity.steps.pooling import span_cache, spans
+from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition
+from comity.steps.pooling.isolation import IsolationCheck
+from comity.steps.pooling.layers import GROUPS_KIND
+from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
+from comity.steps.pooling.site_table import DataCut
+from comity.steps.tables.pandas_types import pa
+from pooling_sites import KEY, open_site
+
+TERMS = TableTerms(
+    "t",
+    (
+        Column("n", "integer", key=True),
+        Column("sex", "text", key=True),
+        Column("x", "integer", measure=True, edges=tuple(map(str, range(1, 20)))),
+    ),
+    least_group=5,
+    questions_per_day=500,
+    person="id",
+)
+ROWS = "count(*)"
+
+
+def people(rows=104, **columns):
+    numbers = range(rows)
+    usual = {"sex": [("female", "male")[n % 2] for n in numbers], "x": [n % 7 + 5 for n in numbers]}
+    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **usual, **columns})
+
+
+@pytest.fixture
+def site(tmp_path):
+    with open_site(tmp_path / "memory") as opened:
+        opened.offer(people(), TERMS)
+        yield opened
+
+
+def is_exact(cells):
+    return all(cell.replace("/", "").isdecimal() for cell in cells)
+
+
+def test_the_total_and_then_women_and_men_do_not_reveal_a_new_patient(site):
+    assert site.query_cells("sum(x)") == ["829/104"]
+    site.offer(people(105), TERMS)
+    assert is_exact(site.query_cells("sum(x)", "sex = 'female'"))
+    assert site.query_cells("sum(x), count(x), median(x)", "sex = 'male'") == [
+        "earlier",
+        "50 to 55",
+        "earlier",
+    ]
+
+
+def test_a_total_of_persons_that_nobody_asked_for_does_not_free_the_total_of_rows(site):
+    assert site.query_cells(ROWS) == ["104"]
+    site.offer(people(105, id=[f"patient{n % 104}" for n in range(105)]), TERMS)
+    site.query_cells("count(DISTINCT id)", "sex = 'male'")
+    assert site.query_cells(ROWS) == ["105 to 108"]
+
+
+def test_a_chain_of_many_answers_is_stopped_at_its_last_link(site):
+    for start in range(0, 50, 10):
+        assert is_exact(site.query_cells("sum(x)", f"n BETWEEN {start} AND {start + 9}"))
+    assert site.query_cells("sum(x)", "n <= 51") == ["earlier"]
+    assert is_exact(site.query_cells("sum(x)", "n <= 49") + site.query_cells("sum(x)", "n <= 54"))
+
+
+def test_a_missing_value_costs_neither_the_count_nor_the_mean(site):
+    site.offer(people(x=[None, *range(103)]), TERMS)
+    assert site.query_cells(ROWS) + site.query_cells("count(x), sum(x)") == ["104", "103", "5253/103"]
+
+
+def test_the_order_of_the_total_and_a_thin_table_does_not_matter(site):
+    assert site.query_cells("sum(x)", by="n // 50") == ["397/50", "remainder"]
+    assert site.query_cells("sum(x)") == ["829/104"]
+
+
+def test_a_figure_that_fails_in_its_own_span_leaves_no_group_behind(site):
+    site.query_cells("sum(x)", "n < 50")
+    site.offer(people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
+    site.query_cells("sum(x)", "n < 20")
+    before = site.memory.latest_layer_id
+    assert site.query_cells("sum(x)", "n BETWEEN 0 AND 49") == ["earlier"]
+    assert site.memory.latest_layer_id == before
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatch):
+    monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLE_ROW_LIMITS", (5, 1_024) if seed % 2 else (9,))
+    random, outcomes = np.random.default_rng(seed), set()
+    for _ in range(60):
+        person = np.sort(random.integers(seed < 3, 13, 26))
+        vectors = (random.random((random.integers(1, 9), 26)) < 0.5).astype(float)
+        few = person == person[-1]
+        if random.random() < 0.4:
+            vectors = np.vstack([vectors, np.where(few | (person == 0), 1 - vectors[0], vectors[0])])
+        projection = np.linalg.pinv(vectors) @ vectors
+        _, examples, atom = np.unique(vectors.T, axis=0, return_index=True, return_inverse=True)
+        on_atoms = projection[np.ix_(examples, examples)]
+        passes = IsolationCheck(atom.ravel(), person, len(examples), 3).is_safe(
+            np.arange(len(examples)), on_atoms.diagonal(), lambda atoms, p=on_atoms: p[np.ix_(atoms, atoms)]
+        )
+        pairs = (np.isin(person, [0, *pair]) for pair in itertools.combinations(set(person) - {0}, 2))
+        isolates = any(np.linalg.eigvalsh(projection[np.ix_(rows, rows)])[-1] > 1 - 1e-9 for rows in pairs)
+        outcomes.add((passes, isolates))
+    assert (True, True) not in outcomes
+    assert {(True, False), (False, True)} <= outcomes
+
+
+def test_after_a_leave_nobody_else_is_isolated_and_nothing_more_of_that_person(site):
+    site.query_cells(ROWS)
+    assert site.query_cells(ROWS, "n < 103", let_go=True) == site.query_cells(ROWS, "n < 103") == ["103"]
+    assert site.query_cells(ROWS, "n < 102") == ["100 to 103"]
+    assert is_exact(
+        site.query_cells(ROWS, "n < 50")
+        + site.query_cells(ROWS, "n >= 50")
+        + site.query_cells(ROWS, by="sex")
+    )
+    assert not is_exact(site.query_cells(ROWS, "n < 50 OR n = 103"))
+
+
+def test_a_larger_least_group_sets_persons_aside_and_goes_on(site):
+    assert site.query_cells(ROWS) + site.query_cells(ROWS, "n < 98") == ["104", "98"]
+    site.offer(people(), replace(TERMS, least_group=10))
+    assert site.query_cells(ROWS, "n < 98") + site.query_cells(ROWS, "n < 40") == ["98", "40"]
+    assert site.query_cells(ROWS, "n < 46") == ["41 to 49"]
+
+
+def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apart(site, monkeypatch):
+    monkeypatch.setattr(span_cache, "ATOMS_MAX", 300)
+    bits = [Column(f"b{bit}", "integer", key=True) for bit in range(10)]
+    table = people(
+        6_000, **{column.name: [n >> bit & 1 for n in range(6_000)] for bit, column in enumerate(bits)}
+    )
+    site.offer(table, replace(TERMS, columns=(*TERMS.columns, *bits)))
+    for column in bits:
+        assert is_exact(site.query_cells(ROWS, by=column.name))
+    name = span_cache.compute_span_key(1, 0, 5, GROUPS_KIND)
+    assert len(site.memory.load_cached_span(name)["coordinates"]) < 1_000
+    assert site.query_cells(ROWS, "n < 20") == ["20"]
+    for end in range(5_996, 6_000):
+        assert site.query_cells(ROWS, f"n < {end}") == ["5996 to 5999"]
+    assert site.query_cells(ROWS, "n < 21") == ["21 to 24"]
+
+
+def test_beyond_the_limits_new_counts_are_ranges_and_known_ones_leave(site, monkeypatch):
+    monkeypatch.setattr(spans, "NEW_AGGREGATES_MAX", 3)
+    monkeypatch.setattr(spans, "SPAN_AGGREGATES_MAX", 4)
+    first = site.query_cells(f"{ROWS}, sum(x)", by="n // 21")
+    assert first[4:] == ["20 to 25", "full", "20 to 25", "full", "20 to 25", "full"]
+    assert is_exact(
+        site.query_cells(ROWS, by="sex")
+        + site.query_cells(ROWS, "n < 42")
+        + site.query_cells("sum(x)", "n >= 42")
+    )
+    assert site.query_cells("sum(x)", "n < 10") == ["full"]
+    assert site.memory.count_independent_aggregates(site.table.numbering, 5, GROUPS_KIND) == 4
+
+
+@pytest.mark.slow
+def test_the_cache_of_spans_changes_no_answer(tmp_path):
+    def answers(name, *, forgets):
+        with open_site(tmp_path / name) as site:
+            for turn in range(12):
+                site.offer(people(100 + turn // 4), TERMS)
+                if forgets:
+                    with sqlite3.connect(site.path) as database:
+                        database.execute(
+                            "DELETE FROM parts WHERE substr(name, 1, 4) IN (x'7370616e', x'6c617374')"
+                        )
+                    database.close()
+                yield site.query_cells(
+                    "count(DISTINCT id), sum(x)", f"n > {turn * 7 % 60}", "sex" * (turn % 2)
+                )
+
+    assert list(answers("kept", forgets=False)) == list(answers("built", forgets=True))
+
+
+def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_open_the_memory(site):
+    entry = msgspec.msgpack.decode(site.draft_response("SELECT count(*) FROM t").entry, type=HistoryEntry)
+    site.memory.save_draft("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
+    assert not site.memory.commit_draft("old")
+    site.memory.close()
+    with sqlite3.connect(site.path) as database:
+        database.execute("PRAGMA user_version = 1")
+        site.memory = ResponseHistory.open(site.path, KEY)
+        assert database.execute("PRAGMA user_version").fetchone() == (2,)
+    database.close()
+
+
+def test_the_fifth_edition_gets_only_its_own_causes(site):
+    answer = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
+    written, older = msgspec.json.encode(answer), msgspec.json.encode(downgrade_to_fifth_edition(answer))
+    for word in (b"remainder", b"rounded", b"one_row_each"):
+        assert word in written
+        assert word not in older
+
+
+def test_new_rows_wait_for_the_next_cut_and_corrections_do_not(site):
+    site.offer(people(), TERMS, cut=DataCut("first", is_new=True))
+    first = site.query_cells(f"{ROWS}, sum(x)")
+    later = people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
+    site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=DataCut("first"))
+    assert (site.query_cells(f"{ROWS}, sum(x)"), site.table.rows_after_cut) == (first, 6)
+    site.offer(
+        people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
+    )
+    assert site.query_cells(f"{ROWS}, sum(x)") == ["98", "882/98"]
+    site.offer(people(110), TERMS, cut=DataCut("second", is_new=True))
+    assert site.query_cells(ROWS) == ["110"]
+
+
+def test_a_cut_that_the_memory_does_not_know_has_no_rows(site):
+    site.offer(people(), TERMS, cut=DataCut("unknown"))
+    assert (site.table.lacks_cut, site.query_cells(ROWS)) == (True, [])

@@ -1,0 +1,36 @@
+"""The examples of `docs/python.md`, under the rules that it has Comity propose."""
+
+import re
+from types import SimpleNamespace
+
+import pandas as pd
+import pytest
+
+import comity
+from script_clinic import list_code_blocks, run_documented_clinic
+
+
+@pytest.mark.slow
+def test_the_examples_of_the_page_run_as_printed(capsys, monkeypatch, tmp_path):
+    script, elsewhere, errors, *tasks = list_code_blocks("python")
+    monkeypatch.chdir(tmp_path)
+    namespace = {}
+    with run_documented_clinic() as node:
+        monkeypatch.setenv("COMITY_HOME", str(node.home))
+        for block in (script, elsewhere, errors):
+            exec(block, namespace)  # noqa: S102  the page's own
+    assert capsys.readouterr().out == "restrict ('email', 'patient_id')\nrefused: ['purpose_unknown']\n"
+    permitted = {"ward": ["north"], "days": [306]}
+    assert pd.read_parquet("data/partner_export.parquet").to_dict("list") == permitted
+    assert namespace["export"].load().to_dict("list") == permitted
+    namespace["database"].close()
+    for task in tasks:
+        compile(task, "task", "exec")
+
+
+def test_the_condition_for_prefect_needs_no_result_that_an_async_task_would_have_to_await():
+    namespace = {}
+    exec(re.search(r"def is_retryable.*\n.*", list_code_blocks("python")[-1])[0], namespace)  # noqa: S102  the page's own
+    errors = [comity.StepRefused(""), comity.ConfigError(""), comity.StepDeferred(""), OSError()]
+    answers = [namespace["is_retryable"](None, None, SimpleNamespace(data=error)) for error in errors]
+    assert answers == [False, False, True, True]

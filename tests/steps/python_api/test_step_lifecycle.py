@@ -1,0 +1,565 @@
+"""The course of `comity.step` under a real node: decisions, errors, retries, and what is recorded."""
+
+from __future__ import annotations
+
+import errno
+import importlib
+import json
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import comity
+from comity.node.client import CodedReason, NotPermittedError
+from comity.node.messages.catalog import load_catalog
+from in_process_nodes import DEADLINE_S
+from lineage_events import list_dataset_names, validate_event
+from script_clinic import NAMES, build_patients_table, read_all_files, run_copy_step, run_source_step
+from study_coalitions import NORTH, create_approver
+
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.xdist_group("step_course"),
+    pytest.mark.usefixtures("clinic"),
+]
+
+
+def caught(kind, work, *arguments, **options):
+    """The error of some work, as another process gets it."""
+    with pytest.raises(kind) as raised:
+        work(*arguments, **options)
+    error = raised.value
+    passed = pickle.loads(pickle.dumps(error))  # noqa: S301  the test's own
+    assert (type(passed), str(passed), passed.causes) == (type(error), str(error), error.causes)
+    assert (passed.needs, passed.intent, passed.outcome) == (error.needs, error.intent, error.outcome)
+    return passed
+
+
+def inside(work, **options):
+    with comity.step(**{"inputs": ["patients"], "outputs": ["released"], **options}) as step:
+        work(step)
+    return step
+
+
+def test_an_own_asset_with_its_domain_is_read_from_its_store_and_verified():
+    assert "your own domain" in str(caught(comity.StepRefused, run_source_step, "v2.0/orders"))
+    for name in (f"{NORTH}/v2.0/orders", f"{NORTH}/own/orders"):
+        run_source_step(name)
+        with comity.step(inputs=[name], wait_max_s=1) as step:
+            assert len(step.read(name)) == 3
+    build_patients_table().head(1).to_parquet(f"data/{name}.parquet")
+    assert caught(comity.ReadRefused, run_copy_step, name, "own/again").codes == ["content_changed"]
+
+
+def test_a_version_says_what_its_record_says(clinic, caplog):
+    step = run_copy_step("patients", "released", revision="abc123")
+    shown = clinic.node.version("released")
+    assert step.versions == [comity.Version("released", "", shown["actuation"], 3, ("days",), ("name",), 0)]
+    assert (step.outcome, [cause.code for cause in step.causes]) == ("restrict", ["names_stay"])
+    assert (shown["rows"], shown["columns"], shown["columns_withheld"]) == (3, ["days"], ["name"])
+    assert "name" in caplog.text
+    assert not any(NAMES[0].encode() in data for name, data in read_all_files().items() if "released" in name)
+
+
+# Decisions
+
+
+def test_a_deferred_script_goes_on_after_its_approval(clinic):
+    deferred = caught(comity.StepDeferred, run_copy_step, "patients", "own/approved", wait_max_s=1)
+    assert [need.code for need in deferred.needs] == ["approval"]
+    assert "officer" in deferred.needs[0].in_words()
+    assert not Path("data/own/approved.parquet").exists()
+    create_approver(clinic.node, clinic.coalition)(deferred.intent)
+    step = run_copy_step("patients", "own/approved", wait_max_s=DEADLINE_S)
+    assert (step.intent, len(step.versions)) == (deferred.intent, 1)
+
+
+@pytest.mark.parametrize("outputs", [["own/refused"], ["released", "own/refused"]])
+def test_the_block_of_a_refused_step_does_not_run(outputs):
+    refused = caught(comity.StepRefused, inside, lambda _: pytest.fail("the block runs"), outputs=outputs)
+    assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
+    assert refused.causes[0].rule
+    assert refused.causes[0].describe() in str(refused)
+
+
+@pytest.mark.quick
+def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
+    caught(comity.InputMissing, run_copy_step, "own/never_made", "released")
+    caught(comity.InputMissing, run_copy_step, "patients", "released", store="elsewhere")
+    caught(comity.NodeUnavailable, run_source_step, "free", home=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
+)
+def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
+    def work(step):
+        run_source_step(replaced, build_patients_table().head(1))
+        step.write("own/target", step.read("own/source"))
+
+    run_source_step("own/source")
+    assert caught(
+        getattr(comity, kind), inside, work, inputs=["own/source"], outputs=["own/target"]
+    ).retryable
+
+
+@pytest.mark.parametrize("mode", ["append", "overwrite"])
+def test_an_error_after_an_append_is_not_retryable(mode):
+    name, rows = f"own/saved_by_{mode}", []
+
+    def work(step):
+        step.write(name, build_patients_table())
+        run_source_step(name)
+
+    asset = comity.Asset(name, save=rows.append, load=lambda: rows[-1], write_mode=mode)
+    error = caught(comity.WriteRefused, inside, work, inputs=[], outputs=[asset])
+    assert (len(rows), error.codes, error.retryable) == (1, ["slot_taken"], mode == "overwrite")
+
+
+def test_runs_that_begin_the_same_step_together_may_be_retried():
+    def attempt(run):
+        try:
+            inside(
+                lambda step: step.write("own/together", build_patients_table()),
+                inputs=[],
+                outputs=["own/together"],
+                run=run,
+            )
+        except comity.StepError as error:
+            return error.retryable
+        return True
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(attempt, "abcd"))
+
+
+@pytest.mark.quick
+def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
+    stopping = [
+        page
+        for listed in load_catalog().values()
+        for page in listed
+        if page.family in ("cause", "node", "bridge")
+    ]
+    assert {page.effect for page in stopping if page.retryable is None} == {"explains", "restricts"}
+    assert NotPermittedError("", code="permit_of_another_run").retryable
+    for codes, is_retryable in (
+        (["intent_expired"], True),
+        (["intent_expired", "credential_revoked"], False),
+        (["owner_silent"], False),
+    ):
+        assert comity.StepRefused("", list(map(CodedReason, codes))).retryable == is_retryable
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("number", [errno.ESTALE, errno.EACCES])
+def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    def work():
+        with comity.step(outputs=["own/unwritten"]) as step, monkeypatch.context() as patch:
+            patch.setattr(os, "fsync", fail)
+            step.write("own/unwritten", build_patients_table())
+
+    assert caught(comity.WriteRefused, work).retryable == (number == errno.ESTALE)
+
+
+@pytest.mark.quick
+def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
+    issued = clinic.node.comity("worker", "issue", "scripts", "--asset", "released", "--asset", "patients")
+    monkeypatch.delenv("COMITY_HOME")
+    for name, value in issued["variables"].items():
+        monkeypatch.setenv(name, value)
+    assert (
+        run_copy_step("patients", "released").versions[0].record
+        == clinic.node.version("released")["actuation"]
+    )
+    caught(comity.StepRefused, run_copy_step, "patients", "out/other")
+
+
+# Blocks that fail
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
+    before = run_source_step("own/kept", store=store).versions[0].record
+    held = read_all_files().keys()
+
+    def work():
+        with comity.step(outputs=["own/kept"], store=store) as step:
+            step.write("own/kept", pd.DataFrame({"staged": [1]}))
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        work()
+    assert (clinic.node.version("own/kept")["actuation"], read_all_files().keys()) == (before, held)
+    with comity.step(inputs=["own/kept"], store=store) as step:
+        assert step.read("own/kept").equals(build_patients_table())
+
+
+def test_a_killed_block_records_nothing_and_the_next_step_deletes_what_it_staged(clinic):
+    before = run_copy_step("patients", "released").versions[0].record
+    program = """
+import os, comity
+with comity.step(inputs=["patients"], outputs=["released"]) as step:
+    step.write("released", step.read("patients").head(1))
+    os.kill(os.getpid(), 9)
+"""
+    held = read_all_files()
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -signal.SIGKILL
+    assert clinic.node.version("released")["actuation"] == before
+    staged = read_all_files().keys() - held.keys()
+    assert staged
+    assert not any(NAMES[0].encode() in read_all_files()[name] for name in staged)
+    with comity.step(inputs=["released"]) as step:
+        assert len(step.read("released")) == 3
+    run_copy_step("patients", "released")
+    assert not staged & read_all_files().keys()
+
+
+@pytest.mark.parametrize("second", ["staged", "saved"])
+def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second):
+    before = run_copy_step("patients", "out/first").versions[0].record
+    other = {
+        "staged": comity.Asset("out/second", subject="absent"),
+        "saved": comity.Asset("out/second", load=build_patients_table, save=id),
+    }[second]
+    held = read_all_files()
+
+    def work(step):
+        step.write("out/first", step.read("patients").head(1))
+        step.write("out/second", step.read("patients"))
+
+    caught(comity.WriteRefused, inside, work, outputs=["out/first", other])
+    assert (clinic.node.version("out/first")["actuation"], read_all_files()) == (before, held)
+
+
+@pytest.mark.quick
+def test_the_error_of_a_block_says_that_a_column_was_withheld():
+    run_copy_step("patients", "released")
+    with pytest.raises(KeyError) as raised, comity.step(inputs=["released"], outputs=["out/next"]) as step:
+        step.read("released")["name"]
+    assert "name" in raised.value.__notes__[0]
+
+
+@pytest.mark.quick
+def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
+    with comity.step(outputs=["own/twice", "own/unwritten"]) as step:
+        step.write("own/twice", build_patients_table())
+        step.write("own/twice", build_patients_table().head(1))
+        assert not Path("data/own/twice.parquet").exists()
+    assert [(version.asset, version.rows) for version in step.versions] == [("own/twice", 1)]
+    assert "did not write own/unwritten" in caplog.text
+
+
+# Inputs
+
+
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
+@pytest.mark.parametrize("use", ["read", "not read", "read, and the refusal is caught"])
+def test_a_tampered_input_gets_into_no_record(use):
+    build_patients_table().head(2).to_parquet("data/patients.parquet")
+
+    def work(step):
+        if use == "read":
+            step.read("patients")
+        elif use != "not read":
+            with pytest.raises(comity.ReadRefused):
+                step.read("patients")
+        step.write("released", build_patients_table())
+
+    caught(comity.ReadRefused, inside, work)
+    assert not Path("data/released.parquet").exists()
+
+
+def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(clinic):
+    read = clinic.node.version("patients")["actuation"]
+    with comity.step(inputs=["patients"], outputs=["released"]) as step:
+        table = step.read("patients")
+        newer = run_source_step("patients", build_patients_table().head(1)).versions[0].record
+        with pytest.raises(comity.ReadRefused):
+            step.read("patients")
+        step.write("released", table)
+    lineage = {each["actuation"] for each in clinic.node.reader().get_lineage("released")["actuations"]}
+    assert (read in lineage, newer in lineage) == (True, False)
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_an_output_can_be_an_input_of_its_own_step(store):
+    run_source_step("own/log", store=store)
+    for rows in (6, 12):
+        with comity.step(inputs=["own/log"], outputs=["own/log"], store=store) as step:
+            step.write("own/log", pd.concat([step.read("own/log")] * 2, ignore_index=True))
+            assert len(step.read("own/log")) == rows / 2
+        assert step.versions[0].rows == rows
+
+
+@pytest.mark.quick
+def test_a_step_without_outputs_verifies_what_it_reads():
+    with comity.step(inputs=["patients"]) as step:
+        assert step.read("patients").equals(build_patients_table())
+        build_patients_table().head(1).to_parquet("data/patients.parquet")
+        with pytest.raises(comity.ReadRefused):
+            step.read("patients")
+    assert step.versions == []
+
+
+# Orchestrators
+
+
+def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clinic):
+    def task(rows):
+        names = {"job": "my dag.v2", "run": "manual__2026-01-01T00:00:00.123+00:00"}
+        with comity.step(inputs=["patients"], outputs=["released"], **names) as step:
+            step.write("released", step.read("patients").head(rows))
+            _ = 1 / rows
+        return step.versions[0]
+
+    with pytest.raises(ZeroDivisionError):
+        task(0)
+    made = [task(1), task(2), task(2)]
+    run_source_step("patients", build_patients_table().head(1))
+    made.append(task(3))
+    assert [version.rows for version in made] == [1, 2, 2, 1]
+    assert len({version.record for version in made}) == 4
+    assert clinic.node.version("released")["actuation"] == made[-1].record
+
+
+def test_steps_run_in_threads():
+    def work(number):
+        asset = comity.Asset(f"out/t{number}", store="data" if number % 2 else "study.duckdb")
+        return run_copy_step("patients", asset).versions[0]
+
+    with ThreadPoolExecutor(6) as pool:
+        assert [version.columns for version in pool.map(work, range(6))] == [("days",)] * 6
+
+
+def open_as(descriptor):
+    try:
+        return str(descriptor.readlink())
+    except OSError:
+        return ""
+
+
+def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough):
+    took = []
+    for _ in range(200 if thorough else 12):
+        began = time.thread_time()
+        run_copy_step("patients", "released")
+        took.append(time.thread_time() - began)
+    print(f"CPU seconds of the first and last steps: {took[:5]} {took[-5:]}")  # noqa: T201  for `pytest -s`
+    assert min(took[-5:]) < 3 * min(took[:5])
+    assert not [file for file in Path("/proc/self/fd").iterdir() if str(Path.cwd()) in open_as(file)]
+
+
+# Assets for which no policy is enforced
+
+
+@pytest.mark.quick
+def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
+    step = run_source_step("free")
+    assert (step.outcome, step.intent, step.versions) == ("ungoverned", "", [])
+    assert read_all_files("data").keys() >= {"data/free.parquet"}
+    assert run_copy_step("free", "own/from_free").versions[0].columns == ("name", "days")
+
+
+@pytest.mark.quick
+def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
+    with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
+        step.write("released", step.read("patients"))
+        step.write("free", step.read("patients"))
+    made = {version.asset: version.columns for version in step.versions}
+    assert made == {"released": ("days",), "free": ("name", "days")}
+
+
+def test_an_observed_asset_is_written_whole_and_reported(clinic):
+    clinic.node.comity("observe", "start", "out/watched")
+    assert run_copy_step("patients", "out/watched").outcome == "ungoverned"
+    assert pd.read_parquet("data/out/watched.parquet").equals(build_patients_table())
+    report = clinic.node.says("observe", "report")
+    assert f"{NORTH}/out/watched" in report
+    assert "restrict, 1 run" in report
+    with comity.step(inputs=["patients"], outputs=["released", "out/watched"]) as step:
+        step.write("released", step.read("patients"))
+    assert step.versions[0].columns == ("days",)
+
+
+# Previews and ways
+
+
+@pytest.mark.parametrize("named_by", ["variable", "option"])
+def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by):
+    clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
+    options = {"credential": f"preview/{named_by}"} if named_by == "option" else {}
+    if not options:
+        monkeypatch.setenv("COMITY_PREVIEW", named_by)
+    held, saved = read_all_files(), []
+    run_copy_step("patients", "released", **options)
+    run_copy_step("released", comity.Asset("out/file", file="data/export.csv"), **options)
+    for asset in (comity.Asset("out/saved", load=build_patients_table, save=saved.append), "free"):
+        assert caught(comity.StepRefused, run_source_step, asset, **options).codes == ["preview_not_apart"]
+    assert {
+        name: data for name, data in read_all_files().items() if f".apart/preview/{named_by}/" not in name
+    } == held
+    assert not saved
+
+
+def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
+    def way(name):
+        issue = ("credential", "issue", "--kind", "automation", "--node-key", "--class", "data-steward")
+        issued = clinic.node.comity(*issue, "--subject", f"automation/{name}", "--realm", f"preview/{name}")
+        return {"purpose": name, "credential": issued["record"]}
+
+    dry_run, sampled = way("dry_run"), way("sampled")
+    held, table, saved = read_all_files(), pd.DataFrame({"days": range(3_000)}), []
+    run_source_step("own/tried", table, **dry_run)
+    assert read_all_files() == held
+    assert "does not replace" in caplog.text
+    assert run_source_step("own/tried", table, **sampled).versions[0].rows == 1_000
+    assert len(pd.read_parquet("data/.apart/sampled/own/tried.parquet")) == 1_000
+    assert not Path("data/own/tried.parquet").exists()
+    caught(
+        comity.StepRefused,
+        run_source_step,
+        comity.Asset("own/tried", load=build_patients_table, save=saved.append),
+        **dry_run,
+    )
+    assert not saved
+
+
+# Looking back
+
+
+def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
+    run = str(uuid.uuid4())
+    step = run_copy_step("patients", "out/told", job="told", run=run)
+    errors = [
+        caught(comity.StepRefused, run_copy_step, "patients", "own/refused"),
+        caught(comity.StepDeferred, run_source_step, "own/approved", wait_max_s=0.05),
+        caught(comity.InputMissing, run_copy_step, "own/never_made", "out/told_not"),
+    ]
+    build_patients_table().head(1).to_parquet("data/patients.parquet")
+    errors.append(caught(comity.ReadRefused, run_copy_step, "patients", "out/told_not"))
+    asked = ["out/told", "out/told_not", "own/refused", "own/approved", step.intent, step.versions[0].record]
+    said = [clinic.node.says("why", name, status=None) for name in asked]
+    said += [clinic.node.says("lineage", "show", "out/told"), clinic.node.says("audit", "--out", "report")]
+    assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
+    assert "name" in said[0]
+    text = "\n".join(map(str, [*said, *errors])).replace("automation/dagster", "")
+    assert "dagster" not in text.replace("In a Dagster project, you can instead", "").lower()
+
+
+def test_openlineage_gets_the_events_of_a_step(clinic):
+    run_copy_step("patients", "out/posted", job="posted")
+    events = []
+    while len(events) < 2:
+        event = validate_event(json.loads(clinic.lineage.told.get(timeout=DEADLINE_S)[1]))
+        events += [event] * ("posted" in event["job"]["name"])
+    assert [event["eventType"] for event in events] == ["START", "COMPLETE"]
+    assert list_dataset_names(events[1]["inputs"])[0][1].endswith("patients.parquet")
+    assert "dagster" not in json.dumps(events).lower().replace("automation/dagster", "")
+
+
+# Code
+
+
+@pytest.fixture
+def module(tmp_path, monkeypatch):
+    """A module of a project, which the test may edit."""
+    (tmp_path / "edited_task.py").write_text(
+        "import comity, scripted\n"
+        "def work(meanwhile=int):\n"
+        "    with comity.step(outputs=['own/edited']) as step:\n"
+        "        step.write('own/edited', scripted.patients())\n"
+        "        meanwhile()\n"
+        "    return step\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("edited_task")
+    del sys.modules["edited_task"]
+
+
+def edit(module):
+    with Path(module.__file__).open("a") as file:
+        file.write("# edited\n")
+
+
+def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
+    module.work()
+    edit(module)
+    with pytest.raises(comity.ConfigError, match="reload the module"):
+        module.work()
+    assert importlib.reload(module).work().versions
+
+
+@pytest.mark.quick
+def test_code_that_is_edited_during_the_block_makes_nothing(module):
+    assert caught(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
+    assert not Path("data/own/edited.parquet").exists()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
+@pytest.mark.mostly_slow(3)
+def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
+    def intent(days):
+        cell = f"with comity.step(outputs=['own/approved'], wait_max_s=0.05): days = {days}"
+        given = {"comity": comity, **namespace} | ({"In": ["", cell]} if "In" in namespace else {})
+        return caught(comity.StepDeferred, exec, cell, given).intent
+
+    assert intent(1) == intent(1) != intent(2)
+
+
+# Wrong options
+
+
+@pytest.mark.quick
+def test_wrong_options_say_what_is_wrong():
+    asset, one_file = comity.Asset, {"file": "out.csv"}
+    wrong = [
+        ("at least one input or output", comity.step),
+        ("must be a list", lambda: comity.step(inputs={"patients": "p.csv"})),
+        ("more than once", lambda: comity.step(outputs=["released", asset("released")])),
+        ("Expected strings", lambda: comity.step(outputs=[Path("released")])),
+        ("wait_max_s", lambda: run_source_step("released", wait_max_s=-1)),
+        ("not both", lambda: run_source_step("released", credential="a", ticket="b")),
+        ("s3:", lambda: run_source_step("released", store="s3://bucket/data")),
+        ("not a directory", lambda: run_source_step("released", code_root="absent")),
+        ("Expected strings", lambda: run_source_step("released", purpose=["study"])),
+        ("more than one location", lambda: asset("released", file="a.csv", store="data")),
+        ("`save` without `load`", lambda: asset("released", save=print)),
+        ("`load` without `save`", lambda: run_source_step(asset("released", load=build_patients_table))),
+        (r"\.parquet or \.csv", lambda: asset("released", file="a.xlsx")),
+        ("Expected a list", lambda: asset("released", columns="days")),
+        ("Expected a list", lambda: asset("released", sources={"initial": "name"})),
+        (
+            "the same file",
+            lambda: inside(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)]),
+        ),
+        ("Add it to inputs", lambda: inside(lambda step: step.read("released"))),
+        ("Add it to outputs", lambda: inside(lambda step: step.write("patients", build_patients_table()))),
+        ("table class", lambda: inside(lambda step: step.read("patients", dict))),
+        ("has already exited", lambda: inside(id).read("patients")),
+    ]
+    for words, work in wrong:
+        with pytest.raises(comity.ConfigError, match=words):
+            work()
+
+
+@pytest.mark.parametrize("value", [None, [1]])
+def test_only_tables_are_written(value):
+    refused = caught(comity.WriteRefused, inside, lambda step: step.write("released", value))
+    assert refused.codes == ["not_a_table"]
+    assert "IO manager" not in str(refused)
+    assert "return" not in str(refused).lower()

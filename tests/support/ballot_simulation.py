@@ -1,0 +1,529 @@
+"""Whole cores that choose epoch after epoch, in the storms of `restarts` and with members that lie or are silent.
+
+In addition to those storms, there are partitions, slow messages, clocks that differ by seconds, rival drafts, and
+stores that are restored from old backups. Drafts dismiss members, admit others and name new keys for ballots. After the
+storm, liars and silent members stay as they are.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.epochs import EpochState, compute_fault_tolerance
+from comity.attestation.authority.signing import SigningKey, compute_key_id
+from comity.attestation.state_machines.next_epoch import BALLOT_S, EpochDraft
+from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import (
+    admit_next_batch,
+    advance_feed_cursor,
+    build_feed_request,
+    finish_pull_round,
+)
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.peer_requests import handle_peer_request
+from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare
+from comity.protocol.exchange.frames import PageFrame
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from core_callbacks import DENY_ALL
+from crash_points import CrashKind, SimulatedClock
+from crash_simulation import CrashSimulation, FaultRates
+from memory_coalition import ENGINES, MemoryCoalition, MemoryOrganization, derive_test_key
+from next_epochs import build_next_epoch
+
+FAULT_PERIOD_S = 40.0
+"""So long there are faults. After that messages get through and everybody comes back."""
+PULL_INTERVAL_MAX_S = 10.0
+"""At most so many seconds lie between two pulls from one peer."""
+MESSAGE_DELAY_MAX_S = 12.0
+"""A slow message takes up to so long: more than two ballots."""
+BACKUP_INTERVAL_S = 15.0
+"""Seconds between two backups of a store."""
+NEW_MEMBER_POLL_S = 3.0
+"""Seconds between two looks for newcomers."""
+CHANGES = ("", "admit", "dismiss", "admit, dismiss", "renew")
+"""Changes of members and keys that a draft can make."""
+MEMBERS_MIN = 4
+"""Members of the smallest coalition that tolerates a fault."""
+KEY_LOSS_PROBABILITY = 0.3
+"""How likely a node that dies also loses its key, if nodes lose keys."""
+CLOCK_SKEW_S = 4
+"""One member's clock is wrong by so much, and the others' by up to a second."""
+
+
+@cache
+def build_ballot_world(size: int) -> MemoryCoalition:
+    """A coalition of so many members, and one organization that it can admit."""
+    names = tuple(f"m{number}.example" for number in range(size + 1))
+    world = MemoryCoalition(names[:size], ballots=True)
+    world.members[names[-1]] = MemoryOrganization(names[-1], world.genesis.id, world.genesis)
+    return world
+
+
+FAULT_RATES = FaultRates(death=0.01, power=0.5, set_back=0.0, full=0.002, deaf=3, loss=0.1)
+
+
+def build_ballot_roster(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tuple[bytes, int]]:
+    """The members of an epoch, each with the id of its key for ballots, and since when epochs list this key."""
+    roster: dict[str, tuple[bytes, int]] = {}
+    for member, own in zip(epoch.members, epoch.ballot_keys, strict=True):
+        known = before.get(member.id)
+        roster[member.id] = (
+            known if known and known[0] == compute_key_id(own) else (compute_key_id(own), epoch.started)
+        )
+    return roster
+
+
+def submit_draft(draft: SignedRecord, core: CoalitionCore) -> None:
+    core.epoch_chooser.add_draft(draft, broadcast=True)
+
+
+@dataclass
+class BallotSimulation(CrashSimulation):
+    """One run.
+
+    Attributes:
+        liars: members that prepare and commit everything, and tell each member something else.
+        silent: members that never say anything.
+        restores: whether one member comes back from an old backup each time it dies.
+        apart: two members that never hear each other directly, not even after the storm.
+        loses_keys: whether nodes that die may also lose their keys. Then their organizations certify new ones.
+        drafts: all drafts, by the epoch that they follow.
+        rolls: the members of each epoch and draft, with the ids of their keys for ballots, and since when these keys
+            are listed.
+    """
+
+    storm: FaultRates = FAULT_RATES
+    liars: frozenset[str] = frozenset()
+    silent: frozenset[str] = frozenset()
+    apart: frozenset[str] = frozenset()
+    restores: bool = True
+    loses_keys: bool = False
+    slow: float = 0.1
+    drafts: dict[bytes, dict[bytes, SignedRecord]] = field(default_factory=lambda: defaultdict(dict))
+    rolls: dict[bytes, dict[str, tuple[bytes, int]]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._clocks = dict.fromkeys(self.world.members, 0)
+        self._spoke: dict[tuple[str, bytes], list[tuple[int, bool, bytes]]] = {}
+        self._lies: set[tuple[Any, ...]] = set()
+        self._restored: set[str] = set()
+        self._at_home: dict[str, tuple[EpochDraft, ...]] = {}
+        self.committed: dict[tuple[bytes, int, bytes], set[str]] = defaultdict(set)
+        names = sorted(self.world.members)
+        self._signers: dict[str, tuple[SigningKey, ...]] = {
+            name: (derive_test_key(f"{name}/node/n1"),) for name in names
+        }
+        genesis = self._newest = next(iter(self.world.members.values())).holdings.epoch
+        self.rolls[genesis.id] = build_ballot_roster(genesis.body, {})
+        self._certificates = {self._signers[name][0].key_id: self.world[name].certificate for name in names}
+        self._joined = set(genesis.members)
+        self._lying = {name: (name, self._signers[name][0]) for name in sorted(self.liars)}
+        super().__post_init__()
+        self._clocks = {name: self._random.randint(-1, 1) for name in names}
+        self._clocks[self._random.choice(names)] = self._random.choice((-CLOCK_SKEW_S, CLOCK_SKEW_S))
+        for name, core in self.cores.items():
+            self._behind[name] = self._clocks[name]
+            if core is not None and isinstance(core.clock, SimulatedClock):
+                core.clock.behind = self._clocks[name]
+            self.cores[name] = None if name in self.silent or name not in genesis.members else core
+            for other in names:
+                if other != name and not {name, other} & self.silent:
+                    self.schedule_after(
+                        self._random.uniform(0, PULL_INTERVAL_MAX_S),
+                        partial(self.pull_periodically, name, other),
+                    )
+        # If all had forgotten what one has said, it could learn it from nobody.
+        self._forgets = self._random.choice([name for name in self.honest_members if name in genesis.members])
+        self._backups = {name: self.stores[name].recover_after_crash("kill") for name in names}
+        self.schedule_after(BACKUP_INTERVAL_S, self.back_up_stores)
+        self.schedule_after(NEW_MEMBER_POLL_S, self.start_new_members)
+        self._parted = [
+            (since := self._random.uniform(0, FAULT_PERIOD_S - 20), since + 15.0) for _ in range(2)
+        ]
+        self._sides = [frozenset(name for name in names if self._random.random() < 0.5) for _ in self._parted]
+
+    @property
+    def is_fault_phase(self) -> bool:
+        return self._begun and self.now < FAULT_PERIOD_S
+
+    def correct_clocks(self) -> None:
+        """The clocks stay as they are."""
+
+    def compute_quorum(self, epoch: bytes) -> int:
+        return 2 * len(self.rolls[epoch]) // 3 + 1
+
+    @property
+    def honest_members(self) -> list[str]:
+        return sorted(self.world.members.keys() - self.liars - self.silent)
+
+    # Nodes
+
+    def build_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
+        signer, *earlier = self._signers[name]
+        # The node of a liar answers like any other, and says nothing in ballots: its lies are made here.
+        author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
+        if name in self.liars:
+            author = replace(author, signer=derive_test_key(f"{name}/other"))
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, previous_keys=tuple(earlier))
+        clock = SimulatedClock(self.time, started, self._clocks[name])
+        epochs = sorted(self.stores[name].find_by_kind("epoch"), key=lambda record: record.header.number or 0)
+        core = CoalitionCore(
+            identity,
+            self.stores[name],
+            clock,
+            ENGINES,
+            (self.world.genesis, *epochs),
+            callbacks=DENY_ALL,
+            catches_up=True,
+        )
+        for draft in self._at_home.get(name, ()):
+            core.epoch_chooser.receive_peer_draft(draft.record)
+        return core
+
+    def set_clock(self, name: str, ahead: int) -> None:
+        """Set the clock of a member that runs. Its node looks at the ballots at once, as at each message."""
+        core = self.cores[name]
+        self._clocks[name] = self._behind[name] = -ahead
+        if core is not None and isinstance(core.clock, SimulatedClock):
+            core.clock.behind = -ahead
+            self.call_node(name, CoalitionCore.process_timers)
+
+    def back_up_stores(self) -> None:
+        for name in self.honest_members:
+            if self._random.random() < 0.5:
+                self._backups[name] = self.stores[name].recover_after_crash("kill")
+        self.schedule_after(BACKUP_INTERVAL_S, self.back_up_stores)
+
+    def crash_node(self, name: str, death: CrashKind) -> None:
+        core = self.cores[name]
+        # A node keeps drafts as files in its home.
+        self._at_home[name] = core.epoch_chooser.drafts if core is not None else ()
+        super().crash_node(name, death)
+        is_restored = self.restores and name == self._forgets
+        if is_restored:
+            self.restore_backup(name)
+        if self.loses_keys and name in self.honest_members and self._random.random() < KEY_LOSS_PROBABILITY:
+            self.count("lost")
+            self.rotate_node_key(name, keeps=False)
+        if death == "power":
+            # The store may lack records, so others read it from the beginning.
+            self.stores[name]._incarnation = self._lives[name].to_bytes(16)
+
+    def restore_backup(self, name: str) -> None:
+        """Put a backup in place of a node's store."""
+        self.count("restored")
+        self._restored.add(name)
+        self.stores[name] = self._backups[name].recover_after_crash("kill")
+        self.stores[name].mark_as_copy(int(self.time[0]) - self._clocks[name])
+        self.stores[name]._incarnation = self._lives[name].to_bytes(16)
+
+    def restart_node(self, name: str) -> None:
+        super().restart_node(name)
+        certificate = self._certificates[self._signers[name][0].key_id]
+        self.call_node(name, lambda core: core.admit_records([certificate]))
+
+    def rotate_node_key(self, name: str, *, keeps: bool = True) -> None:
+        """Give a node a new key. It keeps the old ones for the ballots that name them, unless they are lost."""
+        retained_keys = self._signers[name] if keeps else ()
+        own = derive_test_key(f"{name}/node at {self.now}")
+        self._signers[name] = (own, *retained_keys)
+        first = self.world[name].certificate
+        body = msgspec.structs.replace(decode_body(first), key=own.public_key)
+        certificate = self.world[name].owner.create_record(
+            "node_certificate", body, int(self.time[0]), name=first.header.name, number=int(self.now * 1_000)
+        )
+        self._certificates[own.key_id] = certificate
+        if retained_keys:
+            # Somebody has found the old key, and lies with it in all epochs that do not name it.
+            self._lying["thief"] = (name, retained_keys[0])
+
+    def start_new_members(self) -> None:
+        """Newcomers start their nodes, and give them the epochs that another member has."""
+        self.schedule_after(NEW_MEMBER_POLL_S, self.start_new_members)
+        newest = self.find_newest_epoch()
+        chains = [
+            core.record_set.chain
+            for name in self._list_members_at_epoch(newest)
+            if (core := self.cores[name]) is not None
+        ]
+        for name in sorted(newest.members.keys() - self._joined) if chains else ():
+            self._joined.add(name)
+            self.count("joined")
+            self.restart_node(name)
+            for state in chains[0][1:]:
+                self.call_node(
+                    name,
+                    partial(
+                        CoalitionCore.receive_epoch_or_draft,
+                        record=state.verified.record,
+                        commits=state.commits,
+                    ),
+                )
+
+    # Messages
+
+    def handle_peer_request(self, member: str, frame: bytes, sender: str) -> bytes | None:
+        """Answer a member. Other organizations get the epochs, and nothing that they send is taken."""
+        core = self.cores[member]
+        if core is None or sender in core.record_set.epoch.members:
+            return super().handle_peer_request(member, frame, sender)
+        response = self.call_node(
+            member, lambda core: handle_peer_request(core, frame, sender, only_epochs=True)
+        )
+        return response if isinstance(response, bytes) else None
+
+    def survives_send(self, name: str) -> bool:
+        """Nodes die at their commits only. To die between two messages is to lose the second."""
+        return self.cores[name] is not None
+
+    def send(self, source: str, target: str, act: Any, *, lives: int | None = None) -> None:
+        if {source, target} == self.apart:
+            return
+        if self.is_fault_phase:
+            for (since, until), side in zip(self._parted, self._sides, strict=True):
+                if since <= self.now < until and (source in side) != (target in side):
+                    self.count("parted")
+                    return
+            if self._random.random() < self.slow:
+                self.schedule_after(
+                    self._random.uniform(0, MESSAGE_DELAY_MAX_S),
+                    lambda: super(BallotSimulation, self).send(source, target, act, lives=lives),
+                )
+                return
+        super().send(source, target, act, lives=lives)
+
+    def pull_periodically(self, name: str, source: str) -> None:
+        self.schedule_after(
+            self._random.uniform(0.5, 1.0) * PULL_INTERVAL_MAX_S,
+            partial(self.pull_periodically, name, source),
+        )
+        self.pull(name, source)
+
+    def pull(self, name: str, source: str) -> None:
+        """One round of anti-entropy."""
+        life, core = self._lives[name], self.cores[name]
+        if core is None or source not in core.record_set.epoch.members:
+            return
+        frame = self.call_node(name, lambda core: build_feed_request(core, source))
+
+        def serve_feed_request() -> None:
+            response = self.handle_peer_request(source, frame or b"", name)
+            if response is not None:
+                self.send(source, name, lambda: self.read_feed_page(name, source, response), lives=life)
+
+        if frame is not None:
+            self.send(name, source, serve_feed_request)
+
+    def read_feed_page(self, name: str, source: str, payload: bytes) -> None:
+        def admit_page(core: CoalitionCore) -> bool:
+            page: PageFrame = core.decode_page_and_accept_epochs(payload)
+            position = 0
+            while position < len(page.records):
+                position = admit_next_batch(core, page.records, position, source)
+            more = advance_feed_cursor(core, source, page)
+            if not more:
+                finish_pull_round(core, source, page)
+            return more
+
+        if self.call_node(name, admit_page):
+            self.pull(name, source)
+
+    def observe_sent_record(self, name: str, record: SignedRecord) -> None:
+        """A statement leaves a node. It has to keep the rule, and the liars hear of it at once."""
+        self._trace.update(record.id)
+        if record.header.kind not in ("prepare", "commit"):
+            return
+        body: Any = decode_body(record)
+        before = self._spoke.setdefault((name, body.previous), [])
+        if name in self._restored:
+            before[:] = self._list_delivered_statements(name, body.previous)
+        last, is_commit = max(before, default=(-1, False, b"")), record.header.kind == "commit"
+        # In a ballot a member first prepares, and then commits.
+        assert (body.ballot, is_commit) > last[:2], f"{name} goes back from ballot {last[0]} to {body.ballot}"
+        lock, _, epoch = max(
+            (statement for statement in before if statement[1]), default=(-1, True, body.epoch)
+        )
+        if not is_commit and epoch != body.epoch:
+            assert self._has_prepare_quorum(body, lock), f"{name} forgets what it has committed"
+        before.append((body.ballot, is_commit, body.epoch))
+        self.count_commit(record)
+        self.send_conflicting_statements(body.previous, body.ballot)
+        self.send_conflicting_statements(body.previous, body.ballot + 1)
+
+    def _list_delivered_statements(self, name: str, previous: bytes) -> list[tuple[int, bool, bytes]]:
+        """The statements of a member that others hold. It need not learn a statement again that reached nobody."""
+        stores = [self.stores[other] for other in self.honest_members if other != name]
+        kinds = itertools.product(stores, ("prepare", "commit"))
+        records = [record for store, kind in kinds for record in store.find_by_kind(kind, member=name)]
+        statements: list[tuple[int, bool, bytes]] = []
+        for record in records:
+            body: Any = decode_body(record)
+            if body.previous == previous and self._has_valid_signer(record, previous):
+                statements.append((body.ballot, record.header.kind == "commit", body.epoch))
+        return statements
+
+    def _has_prepare_quorum(self, prepare: Prepare, after: int) -> bool:
+        """Whether a quorum has prepared an epoch in one of the ballots between another and the present one."""
+        members: dict[int, set[str]] = defaultdict(set)
+        for store in self.stores.values():
+            for record in store.find_by_subject(prepare.epoch, "prepare"):
+                if self._has_valid_signer(record, prepare.previous):
+                    body: Any = decode_body(record)
+                    members[body.ballot].add(record.header.member)
+        quorum = self.compute_quorum(prepare.previous)
+        return any(len(members[ballot]) >= quorum for ballot in range(after + 1, prepare.ballot))
+
+    def _has_valid_signer(self, record: SignedRecord, previous: bytes) -> bool:
+        """Whether a statement is by a key that speaks for a member of the epoch before."""
+        return self._is_valid_ballot_key(record.header.member, record.header.key, previous)
+
+    def _is_valid_ballot_key(self, name: str, own: bytes, previous: bytes) -> bool:
+        """Whether an epoch lists a key for ballots, or the member's organization has certified the key since."""
+        listed, since = self.rolls[previous].get(name, (b"", 0))
+        certificate = self._certificates.get(own)
+        return own == listed or (bool(listed) and certificate is not None and certificate.header.at >= since)
+
+    def count_commit(self, record: SignedRecord) -> None:
+        body: Any = decode_body(record)
+        if isinstance(body, Commit) and self._has_valid_signer(record, body.previous):
+            self.committed[body.previous, body.ballot, body.epoch].add(record.header.member)
+
+    # Liars
+
+    def send_conflicting_statements(self, previous: bytes, ballot: int) -> None:
+        """Prepare and commit every draft in a ballot, each before some of the members."""
+        for (name, signer), epoch in itertools.product(self._lying.values(), sorted(self.drafts[previous])):
+            if name in self.honest_members and self._is_valid_ballot_key(name, signer.key_id, previous):
+                # Nobody but the member speaks with this key, or the member would be a liar.
+                continue
+            certificate = self._certificates[signer.key_id].to_bytes()
+            if (signer.key_id, previous, ballot, epoch) in self._lies:
+                continue
+            self._lies.add((signer.key_id, previous, ballot, epoch))
+            author = replace(self.world[name].node, signer=signer, authority=None)
+            for kind, body_type in (("prepare", Prepare), ("commit", Commit)):
+                body = body_type(NO_SALT, previous, ballot, epoch, certificate)
+                lie = author.create_record(kind, body, int(self.time[0]), subject=(epoch,))
+                self.count_commit(lie)
+                hear = partial(CoalitionCore.admit_records, records=[lie], source=name)
+                for other in self.honest_members:
+                    if self._random.random() < 0.6:
+                        self.send(name, other, partial(self.call_node, other, hear))
+
+    # Actions of people
+
+    def find_newest_epoch(self) -> EpochState:
+        """The newest epoch that an honest organization has ever known."""
+        known = [
+            core.record_set.newest_epoch
+            for name in self.honest_members
+            if (core := self.cores[name]) is not None
+        ]
+        self._newest = max([self._newest, *known], key=lambda state: state.number)
+        return self._newest
+
+    def list_lagging_members(self, number: int) -> list[str]:
+        """The honest organizations that know no later epoch. Former members have to learn of it, too."""
+        names = self._joined | self.find_newest_epoch().members.keys()
+        cores = ((name, self.cores[name]) for name in self.honest_members if name in names)
+        return [name for name, core in cores if core is None or core.record_set.epoch.number <= number]
+
+    def _list_members_at_epoch(self, epoch: EpochState) -> list[str]:
+        """The honest organizations whose newest epoch this is."""
+        cores = ((name, self.cores[name]) for name in self.honest_members)
+        return [
+            name for name, core in cores if core is not None and core.record_set.newest_epoch.id == epoch.id
+        ]
+
+    def propose_drafts(self, rivals: int = 1) -> None:
+        """Quorums sign drafts of the next epoch, and hand each to one member."""
+        before = self.find_newest_epoch()
+        for _ in range(rivals):
+            draft = self.build_random_draft(before)
+            self.drafts[before.id][draft.id] = draft
+            self.deliver_draft(before, draft)
+        ballot = (int(self.time[0]) - before.body.started) // BALLOT_S
+        for ahead in range(3):
+            self.send_conflicting_statements(before.id, ballot + ahead)
+
+    def deliver_draft(self, before: EpochState, draft: SignedRecord) -> None:
+        """Hand a draft to a member that knows the epoch before. If none is up, try again later."""
+        members = sorted(before.members.keys() & set(self._list_members_at_epoch(before)))
+        if members:
+            self.call_node(self._random.choice(members), partial(submit_draft, draft))
+        elif self.find_newest_epoch().id == before.id:
+            self.schedule_after(NEW_MEMBER_POLL_S, partial(self.deliver_draft, before, draft))
+
+    def build_random_draft(self, before: EpochState) -> SignedRecord:
+        """A draft that dismisses a member, admits another organization, both, or names another key for ballots."""
+        change = self._random.choice(CHANGES)
+        outside = sorted(self.world.members.keys() - before.members.keys())
+        names = set(before.members)
+        if "admit" in change and outside:
+            names.add(self._random.choice(outside))
+        if "dismiss" in change:
+            names.remove(self._random.choice(sorted(before.members)))
+        if len(names) < MEMBERS_MIN or len(names - set(self.honest_members)) > compute_fault_tolerance(
+            len(names)
+        ):
+            names = set(before.members)
+        listed = zip(before.members, before.body.ballot_keys, strict=True)
+        keys = {name: self._signers[name][0].public_key for name in sorted(names)}
+        keys |= {name: own for name, own in listed if name in names}
+        if "renew" in change:
+            name = self._random.choice(
+                sorted(before.members.keys() & self._joined & set(self.honest_members))
+            )
+            self.rotate_node_key(name)
+            self.crash_node(name, "kill")
+            if name in names:
+                keys[name] = self._signers[name][0].public_key
+        changed = [
+            name for name, own in keys.items() if before.get_ballot_key_id(name) != compute_key_id(own)
+        ]
+        signers = self._random.sample(sorted(before.members), before.quorum)
+        started = max(int(self.time[0]) + self._random.randint(-2, 2), before.body.started)
+        draft = build_next_epoch(
+            self.world,
+            started,
+            after=before.verified.record,
+            signers=tuple(dict.fromkeys([*signers, *changed])),
+            certificate="ballot",
+            coalition_name=f"draft {len(self.drafts[before.id])} after {before.number}",
+            members=tuple(Member(name, (derive_test_key(name).public_key,), (name,)) for name in keys),
+            ballot_keys=tuple(keys.values()),
+        )
+        self.rolls[draft.id] = build_ballot_roster(decode_body(draft), self.rolls[before.id])
+        return draft
+
+    # Invariants
+
+    def check_epochs(self) -> None:
+        """No two members have different epochs of one number, and no two are committed by a quorum."""
+        numbers: dict[int, bytes] = {}
+        for name in self.honest_members:
+            core = self.cores[name]
+            for state in core.record_set.chain if core is not None else ():
+                assert numbers.setdefault(state.number, state.id) == state.id, f"{name} has another epoch"
+            for record in self.stores[name].find_by_kind("commit"):
+                self.count_commit(record)
+        chosen: dict[bytes, bytes] = {}
+        for (previous, _, epoch), members in self.committed.items():
+            if len(members) >= self.compute_quorum(previous):
+                assert chosen.setdefault(previous, epoch) == epoch, "quorums have committed two epochs"
+        pairs = list(itertools.pairwise(numbers[number] for number in sorted(numbers)))
+        for before, after in pairs:
+            assert chosen.get(before) == after, "an epoch that no quorum has committed"
+        rolls = [(self.rolls[before], self.rolls[after]) for before, after in pairs]
+        self.counts["dismissed"] = sum(bool(old.keys() - new.keys()) for old, new in rolls)
+        self.counts["renewed"] = sum(
+            any(old.get(name, own)[0] != own[0] for name, own in new.items()) for old, new in rolls
+        )

@@ -1,0 +1,365 @@
+"""Cores that die at a chosen boundary, by a kill or by a loss of power, and come back from what their store has.
+
+Everything runs in one thread, messages are carried one after the other, and time is told: the same boundary is the same
+run. What leaves a node is heard by an auditor that holds everything.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar
+
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import (
+    MaterializationRequest,
+    OutputSpec,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+)
+from comity.node.core.batches import RequestWithRecords
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
+from comity.node.core.peer_requests import collect_head_records, handle_peer_request
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting import credentials_and_tickets
+from comity.node.intents.execution import materializations, starts
+from comity.protocol.errors import StoreError
+from comity.protocol.exchange.frames import (
+    OfferFrame,
+    VoteFrame,
+    VoteRequestFrame,
+    decode_request,
+    decode_response,
+)
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
+from core_callbacks import DENY_ALL
+from memory_coalition import ENGINES, START, MemoryCoalition
+from memory_store import MemoryStore
+
+T = TypeVar("T")
+CrashKind = Literal["kill", "power", "set_back", "disk"]
+"""`disk`: a write fails, and the node stops, as its service does. `set_back`: a kill, after which the node's clock is
+found to have been fast and is set back."""
+CLOCK_ROLLBACK_S = 9
+"""By so much: what was asked before lies behind the new process's start and margin, and soon in its window."""
+STEPS_MAX = 400
+"""Messages and wakes of one story: far more than any needs."""
+
+
+class ProcessKilledError(BaseException):
+    """The process is gone. No handler of the product's may stop it."""
+
+
+class CrashableMemoryStore(MemoryStore):
+    """A store that tells of each commit before and after it, and knows what a loss of power leaves."""
+
+    def __init__(self, boundary: Callable[[], None]) -> None:
+        super().__init__(bytes(16))
+        self._boundary = boundary
+        self._safe = self._snapshot_tables()
+
+    def _snapshot_tables(self) -> dict[str, Any]:
+        tables = {name: value for name, value in self.__dict__.items() if isinstance(value, dict)}
+        return {
+            name: {k: dict(v) if isinstance(v, dict) else v for k, v in table.items()}
+            for name, table in tables.items()
+            if name != "_safe"
+        }
+
+    @contextmanager
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+        outermost = not self._depth
+        with super().open_batch(durable=durable):
+            yield
+            if outermost:
+                # Inside: whatever dies here has its batch taken back.
+                self._boundary()
+        if outermost:
+            if durable:
+                self._safe = self._snapshot_tables()
+            self._boundary()
+
+    def sync(self) -> None:
+        if any(len(getattr(self, name)) > len(self._safe[name]) for name in ("_leaves", "_feeds")):
+            self._safe = self._snapshot_tables()
+
+    def recover_after_crash(self, death: CrashKind) -> CrashableMemoryStore:
+        """What the next process finds."""
+        recovered = CrashableMemoryStore(self._boundary)
+        recovered.__dict__.update(self._safe if death == "power" else self._snapshot_tables())
+        recovered._safe = recovered._snapshot_tables()
+        recovered._copied = self._copied
+        return recovered
+
+
+@dataclass
+class SimulatedClock:
+    """The one time of a story, as a process sees it."""
+
+    seconds_: list[float]
+    started: int
+    behind: int = 0
+
+    def now(self) -> int:
+        return int(self.get_precise_time())
+
+    def get_precise_time(self) -> float:
+        return self.seconds_[0] - self.behind
+
+    def monotonic(self) -> float:
+        return self.seconds_[0] - START
+
+
+@dataclass
+class CrashScenario:
+    """A coalition that makes one asset, while one of its nodes dies once.
+
+    Args:
+        victim: whose node dies.
+        dies_at: the boundary at which it does, counted from 0; None for a run in which nobody dies.
+    """
+
+    world: MemoryCoalition
+    victim: str
+    dies_at: int | None
+    death: CrashKind
+    time: list[float] = field(default_factory=lambda: [float(START)])
+    cores: dict[str, CoalitionCore] = field(default_factory=dict)
+    stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
+    passed: int = 0
+    died: bool = False
+    begun: bool = False
+    wakes: list[tuple[float, str]] = field(default_factory=list)
+    carried: deque[tuple[str, Any]] = field(default_factory=deque)
+    asked: list[OutgoingVoteRequest] = field(default_factory=list)
+    behind: dict[str, int] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.auditor = RecordSet(ENGINES)
+        self.auditor.adopt_epoch(self.world.genesis)
+        self.auditor.admit(self.world.common)
+        for name in self.world.members:
+            self.stores[name] = CrashableMemoryStore(lambda name=name: self.pass_crash_point(name))
+            self.cores[name] = self.create_core(name, START - 3600)
+            self.cores[name].admit_records(self.world.common)
+            self.cores[name].drain_outbox()
+        self.begun = True
+
+    def create_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
+        member = self.world[name]
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
+        return CoalitionCore(
+            identity,
+            self.stores[name],
+            SimulatedClock(self.time, started, behind),
+            ENGINES,
+            (self.world.genesis,),
+            callbacks=DENY_ALL,
+        )
+
+    def pass_crash_point(self, name: str) -> None:
+        """Something is about to take effect, or just did."""
+        if name != self.victim or not self.begun or self.died:
+            return
+        self.passed += 1
+        if self.dies_at is not None and self.passed > self.dies_at:
+            self.died = True
+            raise StoreError("no space is left") if self.death == "disk" else ProcessKilledError
+
+    def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
+        """Call into a node and carry what it leaves; None where that killed it."""
+        try:
+            result = call(self.cores[name])
+            outgoing = self.cores[name].drain_outbox()
+        except (ProcessKilledError, StoreError):
+            self.restart_node(name)
+            return None
+        for item in outgoing:
+            if isinstance(item, ScheduledWakeup):
+                self.wakes.append((item.at + self.behind.get(name, 0), name))
+            else:
+                self.carried.append((name, item))
+        return result
+
+    def restart_node(self, name: str) -> None:
+        """Two seconds later a new process takes up what the store has. What was to be sent is gone."""
+        self.carried = deque(entry for entry in self.carried if entry[0] != name)
+        self.wakes = [wake for wake in self.wakes if wake[1] != name]
+        self.time[0] += 2
+        self.stores[name] = self.stores[name].recover_after_crash(self.death)
+        behind = self.behind[name] = CLOCK_ROLLBACK_S if self.death == "set_back" else 0
+        self.cores[name] = self.create_core(name, int(self.time[0]) - behind, behind)
+        # The coalition's file and anti-entropy bring governance back.
+        self.call_node(name, lambda core: core.admit_records(self.world.common))
+        self.call_node(name, lambda core: core.resume_intents())
+        if behind:
+            self.time[0] += 3
+        self.provoke_double_votes(name)
+
+    def provoke_double_votes(self, name: str) -> None:
+        """Whatever was asked is asked once more, after something came that makes another vote of it."""
+        for item in tuple(self.asked):
+            requester = item.vote_request.header.member
+            if requester == name:
+                # Its own intent is not taken away from it.
+                continue
+            (intent,) = item.vote_request.header.subject
+            disputed = self.world[requester].observe(intent, "disputed")
+            self.call_node(name, lambda core, record=disputed: core.admit_records([record]))
+            response = self.send_request(name, item.to_frame(), requester)
+            if response is not None:
+                self.audit_response(response)
+
+    def run_until(self, done: Callable[[], bool]) -> None:
+        """Carry messages, and let time pass where there are none."""
+        for _ in range(STEPS_MAX):
+            if done():
+                return
+            if self.carried:
+                sender, item = self.carried.popleft()
+                self.deliver_message(sender, item)
+            elif self.wakes:
+                at, name = min(self.wakes)
+                self.wakes.remove((at, name))
+                self.time[0] = max(self.time[0], at)
+                self.call_node(name, lambda core: core.process_timers())
+            else:
+                self.time[0] += 1
+        raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.dies_at}")
+
+    def deliver_message(self, sender: str, item: Any) -> None:
+        """One message to all that it is for, each answer back. The sender may die between two of them."""
+        match item:
+            case OutgoingVoteRequest():
+                self.audit_request(item.to_frame())
+                self.asked.append(item)
+                for member in item.members:
+                    if not self.survives_crash_point(sender):
+                        return
+                    self.deliver_vote_request(sender, member, item)
+            case OutgoingRecords():
+                self.audit_request(item.frame)
+                for member in item.members:
+                    if not self.survives_crash_point(sender):
+                        return
+                    self.send_request(member, item.frame, sender)
+            case _:
+                pass
+
+    def survives_crash_point(self, name: str) -> bool:
+        """Whether a node goes on after the next thing that it sends."""
+        try:
+            self.pass_crash_point(name)
+        except (ProcessKilledError, StoreError):
+            self.restart_node(name)
+            return False
+        return True
+
+    def deliver_vote_request(self, sender: str, member: str, item: OutgoingVoteRequest) -> None:
+        if member == sender:
+            self.call_node(sender, lambda core: core.vote_on_own_request(item))
+            return
+        response = self.send_request(member, item.to_frame(), sender)
+        if response is not None and self.survives_crash_point(member):
+            self.audit_response(response)
+            self.call_node(
+                sender, lambda core: core.receive_vote_response(member, item.vote_request.id, response)
+            )
+            self.survives_crash_point(member)
+
+    def send_request(self, member: str, frame: bytes, sender: str) -> bytes | None:
+        response = self.call_node(member, lambda core: handle_peer_request(core, frame, sender))
+        if isinstance(response, RequestWithRecords):
+            with_records = response
+            self.call_node(member, lambda core: core.admit_records(map(decode_record, with_records.records)))
+            if with_records.response is not None:
+                return with_records.response
+            response = self.call_node(
+                member, lambda core: handle_peer_request(core, frame, sender, admitted=True)
+            )
+        return response if isinstance(response, bytes) else None
+
+    def audit_request(self, frame: bytes) -> None:
+        request = decode_request(frame)
+        if isinstance(request, VoteRequestFrame):
+            self.auditor.admit(map(decode_record, (*request.records, request.ask)))
+        elif isinstance(request, OfferFrame):
+            self.auditor.admit(map(decode_record, request.records))
+
+    def audit_response(self, payload: bytes) -> None:
+        response = decode_response(payload)
+        if isinstance(response, VoteFrame):
+            self.auditor.admit([decode_record(response.vote)])
+
+    def materialize_asset(self, name: str, asset: str, run: str) -> None:
+        """Ask for a step, start it and say what it made, as the bridge does: again whatever got no answer."""
+        request = StepRequest(
+            orchestrator="dagster",
+            run=run,
+            step=asset,
+            job="job",
+            code=sha256(b"code").hex(),
+            outputs=[OutputSpec(asset=asset)],
+        )
+        defaults = credentials_and_tickets.StepDefaults(
+            "care", self.world[name].credentials["automation/main"][1].id
+        )
+        for _ in range(20):
+            answer = self.call_node(name, lambda core: decisions.submit_step(core, request, defaults))
+            if answer is None:
+                continue
+            self.run_until(lambda answer=answer: self.get_intent_status(name, answer) != "asking")
+            if self.get_intent_status(name, answer) != "permitted":
+                self.run_until(
+                    lambda answer=answer: self.get_intent_status(name, answer) in ("permitted", "")
+                )
+            if self.execute_step(name, answer):
+                return
+        raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.dies_at}")
+
+    def get_intent_status(self, name: str, answer: StepResponse) -> str:
+        """Where an intent stands; empty where its node has forgotten it."""
+        tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(answer.intent))
+        return tracked.status if tracked is not None else ""
+
+    def execute_step(self, name: str, answer: StepResponse) -> bool:
+        """Whether the output is made. What was forgotten, or is another's, is asked for again."""
+        try:
+            current = self.call_node(
+                name, lambda core: decisions.resolve_step_decision(core, bytes.fromhex(answer.intent))
+            )
+            if current is None or not current.outputs:
+                return False
+            output = current.outputs[0]
+            started = self.call_node(
+                name, lambda core: starts.record_start(core, StartRequest(answer.intent, output.asset, ""))
+            )
+            if started is None:
+                return False
+            request = MaterializationRequest(
+                intent=answer.intent,
+                start=started.start,
+                asset=output.asset,
+                partition="",
+                # No two runs make the same bytes.
+                digest=sha256(f"{started.start} at {self.time[0]}".encode()).hex(),
+                size=7,
+                media_type="text/csv",
+            )
+            done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
+        except RequestRefusedError as exc:
+            # Made before the crash, and recorded: the bridge finds that out at its next read.
+            return exc.code in ("permit_used", "slot_taken")
+        if done is None:
+            return False
+        # A partner sees it, and after that its writer may die.
+        self.auditor.admit(collect_head_records(self.cores[name], output.asset, ""))
+        self.survives_crash_point(name)
+        return True

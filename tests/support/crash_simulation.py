@@ -1,0 +1,501 @@
+"""Whole cores in one process, on virtual time, whose nodes die, lose power, fill their disks and hear one way only.
+
+The machines and the store's rules are the product's; here are a clock, a heap of things to come, and the faults. All
+that is random comes from one seed. What leaves a node is written down by an onlooker that no fault reaches, and is
+compared by plain reading, not by the product's own search for contradictions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any, TypeVar
+
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.step_schemas import MaterializationRequest, OutputSpec, StartRequest, StepRequest
+from comity.node.core.batches import RequestWithRecords
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
+from comity.node.core.peer_requests import handle_peer_request
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting import credentials_and_tickets
+from comity.node.intents.execution import materializations, starts
+from comity.protocol.bodies.contradictions import get_version_slot
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.errors import StoreError
+from comity.protocol.exchange.frames import (
+    OfferFrame,
+    VoteFrame,
+    VoteRequestFrame,
+    decode_request,
+    decode_response,
+)
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import sha256
+from core_callbacks import DENY_ALL
+from crash_points import CLOCK_ROLLBACK_S, CrashableMemoryStore, CrashKind, ProcessKilledError, SimulatedClock
+from memory_coalition import ENGINES, START, MemoryCoalition
+from voting_simulation import check_permit
+
+T = TypeVar("T")
+FAULT_PHASE_S = 90.0
+"""So long there are faults. After that messages get through and everybody comes back."""
+DEADLINE_S = 1_300.0
+"""When all that is right has to be made: after the longest pause of a requester, and the asks that follow."""
+REPLAY_S = 25.0
+"""How long after it was said an ask may come once more."""
+
+
+@dataclass(frozen=True)
+class FaultRates:
+    """What happens to nodes and roads while it lasts, as probabilities.
+
+    Args:
+        death: that a node dies at a boundary: before or after a commit, or a message.
+        power: that a death is a loss of power, so that what was not fsynced is gone.
+        set_back: that a node's clock is found to have been fast and is set back as it comes.
+        full: that a commit finds the disk full, and for some time each after it.
+        deaf: how many directions between two members carry nothing, for some time each.
+        loss, replay: that a message is lost, or an ask is carried once more a while later.
+    """
+
+    death: float = 0.02
+    power: float = 0.5
+    set_back: float = 0.2
+    full: float = 0.01
+    deaf: int = 3
+    loss: float = 0.05
+    replay: float = 0.3
+
+
+@dataclass
+class RecordObserver:
+    """What was ever said, by what there may be one of."""
+
+    said: dict[tuple[Any, ...], bytes] = field(default_factory=dict)
+    twice: list[str] = field(default_factory=list)
+    promised: dict[str, set[bytes]] = field(default_factory=dict)
+
+    def observe_record(self, record: SignedRecord) -> None:
+        unique_key = _get_uniqueness_key(record)
+        if unique_key is not None and self.said.setdefault(unique_key, record.id) != record.id:
+            self.twice.append(
+                f"{record.header.member} says two things of one {record.header.kind}: {unique_key[1:]}"
+            )
+
+
+def _get_uniqueness_key(record: SignedRecord) -> tuple[Any, ...] | None:
+    """What an author may say one thing of."""
+    body: Any = decode_body(record)
+    kind, author = record.header.kind, record.header.key
+    if kind in ("vote", "ask"):
+        return kind, author, body.intent, body.t
+    if kind == "start":
+        return kind, author, body.permit, body.asset, body.partition, body.attempt
+    if kind == "actuation" and record.header.outcome == "promoted":
+        return kind, author, body.asset, body.partition, body.generation
+    return None
+
+
+@dataclass
+class CrashSimulation:
+    """A coalition in a storm.
+
+    Attributes:
+        wanted: what each member makes; those that are refused, and those that are disputed, are named so.
+    """
+
+    seed: int
+    storm: FaultRates = FaultRates()
+    world: MemoryCoalition = field(default_factory=MemoryCoalition)
+    time: list[float] = field(default_factory=lambda: [float(START)])
+    cores: dict[str, CoalitionCore | None] = field(default_factory=dict)
+    stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
+    onlooker: RecordObserver = field(default_factory=RecordObserver)
+    made: set[tuple[str, str]] = field(default_factory=set)
+    refused: set[tuple[str, str]] = field(default_factory=set)
+    counts: dict[str, int] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._random = Random(self.seed)
+        self._heap: list[tuple[float, int, Callable[[], None]]] = []
+        self._order = itertools.count()
+        self._trace = hashlib.sha256()
+        self._lives = dict.fromkeys(self.world.members, 0)
+        self._full_until = dict.fromkeys(self.world.members, 0.0)
+        self._behind = dict.fromkeys(self.world.members, 0)
+        self._begun = False
+        self._asked: list[tuple[float, OutgoingVoteRequest]] = []
+        for name in self.world.members:
+            self.stores[name] = CrashableMemoryStore(lambda name=name: self.inject_fault(name))
+            self.cores[name] = self.build_core(name, START - 3600)
+            self.call_node(name, lambda core: core.admit_records(self.world.common))
+        self._begun = True
+        names = sorted(self.world.members)
+        self._deaf: list[tuple[str, str, float, float]] = []
+        for _ in range(self.storm.deaf):
+            since = self._random.uniform(0, FAULT_PHASE_S - 30)
+            source, target = self._random.sample(names, 2)
+            self._deaf.append((source, target, since, since + self._random.uniform(5, 30)))
+        self.schedule_after(FAULT_PHASE_S, self.correct_clocks)
+
+    def correct_clocks(self) -> None:
+        """With clocks that are wrong by more than the window of t nothing is decided, as is right."""
+        for name, core in self.cores.items():
+            self._behind[name] = 0
+            if core is not None and isinstance(core.clock, SimulatedClock):
+                core.clock.behind = 0
+
+    # Time
+
+    @property
+    def now(self) -> float:
+        return self.time[0] - START
+
+    @property
+    def is_fault_phase(self) -> bool:
+        return self._begun and self.now < FAULT_PHASE_S
+
+    @property
+    def trace(self) -> str:
+        return self._trace.hexdigest()
+
+    def schedule_after(self, seconds: float, act: Callable[[], None]) -> None:
+        heapq.heappush(self._heap, (self.time[0] + max(seconds, 0.0), next(self._order), act))
+
+    def run(self, until: float) -> None:
+        while self._heap and self._heap[0][0] <= START + until:
+            self.time[0], _, act = heapq.heappop(self._heap)
+            act()
+        self.time[0] = START + until
+
+    def run_until(self, done: Callable[[], bool], deadline: float) -> None:
+        """Let time pass until something holds, or until the deadline."""
+        while not (done() and not self.is_fault_phase) and self.now < deadline:
+            self.run(min(self.now + 10.0, deadline))
+
+    def count(self, what: str) -> None:
+        self.counts[what] = self.counts.get(what, 0) + 1
+
+    # Nodes
+
+    def build_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.world[name].node)
+        clock = SimulatedClock(self.time, started, behind)
+        return CoalitionCore(
+            identity, self.stores[name], clock, ENGINES, (self.world.genesis,), callbacks=DENY_ALL
+        )
+
+    def inject_fault(self, name: str) -> None:
+        """Something takes effect now, or just did."""
+        if not self.is_fault_phase:
+            return
+        committing = bool(self.stores[name]._depth)
+        if committing and self._random.random() < self.storm.full:
+            self._full_until[name] = self.time[0] + self._random.uniform(5, 30)
+        if committing and self.time[0] < self._full_until[name]:
+            self.count("full")
+            raise StoreError("no space is left")
+        if self._random.random() < self.storm.death:
+            raise ProcessKilledError
+
+    def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
+        """Call into a node and carry what it leaves; None where it is down, or that ended it."""
+        core = self.cores[name]
+        if core is None:
+            return None
+        try:
+            result = call(core)
+            effects = core.drain_outbox()
+        except ProcessKilledError:
+            self.count("killed")
+            self.crash_node(name, "power" if self._random.random() < self.storm.power else "kill")
+            return None
+        except StoreError:
+            # As the service does: a disk that fails ends the node.
+            self.crash_node(name, "disk")
+            return None
+        life = self._lives[name]
+        for item in effects:
+            if life == self._lives[name]:
+                self.dispatch_effect(name, item)
+        return result
+
+    def crash_node(self, name: str, death: CrashKind) -> None:
+        self.count(death)
+        self._trace.update(f"{self.now:.3f} {name} {death}".encode())
+        self.cores[name] = None
+        self._lives[name] += 1
+        if death == "power":
+            # What was fsynced is what was promised; the others' margin covers the rest.
+            self.onlooker.promised[name] = set()
+        self.stores[name] = self.stores[name].recover_after_crash(death)
+        self.schedule_after(self._random.uniform(0.5, 8.0), lambda: self.restart_node(name))
+
+    def restart_node(self, name: str) -> None:
+        if self.time[0] < self._full_until[name]:
+            self.schedule_after(self._random.uniform(1.0, 8.0), lambda: self.restart_node(name))
+            return
+        if self.is_fault_phase and self._random.random() < self.storm.set_back:
+            self._behind[name] = CLOCK_ROLLBACK_S if not self._behind[name] else 0
+        behind = self._behind[name]
+        self.cores[name] = self.build_core(name, int(self.time[0]) - behind, behind)
+        self.call_node(name, lambda core: core.admit_records(self.world.common))
+        self.call_node(name, lambda core: core.resume_intents())
+        if self.is_fault_phase:
+            self.provoke_conflicting_votes(name)
+
+    def provoke_conflicting_votes(self, name: str) -> None:
+        """What was asked lately is asked again, after something came that makes another vote of it."""
+        for at, item in tuple(self._asked):
+            requester, (intent,) = item.vote_request.header.member, item.vote_request.header.subject
+            if (
+                self.time[0] - at <= REPLAY_S
+                and requester != name
+                and intent in self._find_disputed_intents()
+            ):
+                dispute = self.world[requester].observe(intent, "disputed")
+                self.call_node(name, lambda core, observation=dispute: core.admit_records([observation]))
+                self.replay(name, item.to_frame(), requester)
+
+    def _find_disputed_intents(self) -> set[bytes]:
+        """The intents that their own organization disputes, as far as anybody filed them."""
+        found: set[bytes] = set()
+        for store in self.stores.values():
+            for record in store.find_by_kind("intent"):
+                body = decode_body(record)
+                if isinstance(body, Intent) and body.classes[0].asset.endswith("/disputed"):
+                    found.add(record.id)
+        return found
+
+    # Messages
+
+    def send(self, source: str, target: str, act: Callable[[], None], *, lives: int | None = None) -> None:
+        """Carry something, or not. `lives` is in which of its lives the target waits for it."""
+        if self.is_fault_phase and any(
+            (source, target) == (s, t) and since <= self.now < until for s, t, since, until in self._deaf
+        ):
+            self.count("deaf")
+            return
+        if self.is_fault_phase and self._random.random() < self.storm.loss:
+            return
+
+        def deliver() -> None:
+            if self.cores[target] is not None and lives in (None, self._lives[target]):
+                act()
+
+        self.schedule_after(self._random.uniform(0.001, 0.3), deliver)
+
+    def survives_send(self, name: str) -> bool:
+        """Whether a node goes on at a message that it sends."""
+
+        def inject_send_fault(_: CoalitionCore) -> bool:
+            self.inject_fault(name)
+            return True
+
+        return self.call_node(name, inject_send_fault) is not None
+
+    def dispatch_effect(self, name: str, item: Any) -> None:
+        life = self._lives[name]
+        match item:
+            case ScheduledWakeup(at):
+
+                def wake() -> None:
+                    if life == self._lives[name]:
+                        self.call_node(name, lambda core: core.process_timers())
+
+                self.schedule_after(at + self._behind[name] - self.time[0], wake)
+            case OutgoingVoteRequest():
+                self.observe_request(name, item.to_frame())
+                self._asked.append((self.time[0], item))
+                for member in item.members:
+                    if life == self._lives[name] and self.survives_send(name):
+                        self.send_vote_request(name, member, item)
+            case OutgoingRecords():
+                self.observe_request(name, item.frame)
+                for member in item.members:
+                    if life == self._lives[name] and self.survives_send(name):
+                        self.send(name, member, partial(self.deliver_offer, member, item.frame, name))
+            case _:
+                pass
+
+    def send_vote_request(self, name: str, member: str, item: OutgoingVoteRequest) -> None:
+        life, frame = self._lives[name], item.to_frame()
+        if member == name:
+
+            def cast_own_vote() -> None:
+                if life == self._lives[name]:
+                    self.call_node(name, lambda core: core.vote_on_own_request(item))
+
+            self.schedule_after(0.0, cast_own_vote)
+            return
+
+        def deliver_request() -> None:
+            answer = self.handle_peer_request(member, frame, name)
+            if answer is not None and self.survives_send(member):
+                self.observe_response(member, answer)
+                receive = lambda core: core.receive_vote_response(member, item.vote_request.id, answer)  # noqa: E731
+                self.send(member, name, lambda: self.call_node(name, receive), lives=life)
+
+        self.send(name, member, deliver_request)
+        if self.is_fault_phase and self._random.random() < self.storm.replay:
+            self.schedule_after(self._random.uniform(0.0, REPLAY_S), lambda: self.replay(member, frame, name))
+
+    def replay(self, member: str, frame: bytes, name: str) -> None:
+        """An ask comes once more, perhaps to another life of the voter. What it says to it counts."""
+        answer = self.handle_peer_request(member, frame, name)
+        if answer is not None:
+            self.observe_response(member, answer)
+
+    def deliver_offer(self, member: str, frame: bytes, sender: str) -> None:
+        """Records come that nobody asked for; what is answered is of no use to anybody."""
+        self.handle_peer_request(member, frame, sender)
+
+    def handle_peer_request(self, member: str, frame: bytes, sender: str) -> bytes | None:
+        response = self.call_node(member, lambda core: handle_peer_request(core, frame, sender))
+        if isinstance(response, RequestWithRecords):
+            request_with_records = response
+            self.call_node(
+                member, lambda core: core.admit_records(map(decode_record, request_with_records.records))
+            )
+            if request_with_records.response is not None:
+                return request_with_records.response
+            response = self.call_node(
+                member, lambda core: handle_peer_request(core, frame, sender, admitted=True)
+            )
+        return response if isinstance(response, bytes) else None
+
+    def observe_request(self, name: str, frame: bytes) -> None:
+        request = decode_request(frame)
+        if isinstance(request, VoteRequestFrame):
+            self.observe_sent_record(name, decode_record(request.ask))
+        elif isinstance(request, OfferFrame):
+            for data in request.records:
+                self.observe_sent_record(name, decode_record(data))
+
+    def observe_response(self, name: str, payload: bytes) -> None:
+        answer = decode_response(payload)
+        if isinstance(answer, VoteFrame):
+            self.observe_sent_record(name, decode_record(answer.vote))
+
+    def observe_sent_record(self, name: str, record: SignedRecord) -> None:
+        """Something left a node: from now on it is bound by it."""
+        self._trace.update(record.id)
+        self.onlooker.observe_record(record)
+        if record.header.member == name:
+            self.onlooker.promised.setdefault(name, set()).add(record.id)
+
+    # What people do
+
+    def schedule_step(self, name: str, asset: str, at: float) -> None:
+        """Somebody runs a step until it is made, or refused, as an orchestrator does."""
+        request = StepRequest(
+            orchestrator="dagster",
+            run=f"run-{asset}",
+            step=asset,
+            job="job",
+            code=sha256(b"code").hex(),
+            outputs=[OutputSpec(asset=asset)],
+        )
+        defaults = credentials_and_tickets.StepDefaults(
+            "care", self.world[name].credentials["automation/main"][1].id
+        )
+
+        def poll_step() -> None:
+            if (name, asset) in self.made or (name, asset) in self.refused:
+                return
+            self.schedule_after(self._random.uniform(1.0, 3.0) * (1 if self.is_fault_phase else 5), poll_step)
+            response = self.call_node(name, lambda core: decisions.submit_step(core, request, defaults))
+            if response is not None and response.outcome == "refuse":
+                self.refused.add((name, asset))
+            elif response is not None and response.outputs:
+                self.run_permitted_step(name, asset, response.intent)
+
+        self.schedule_after(at, poll_step)
+
+    def run_permitted_step(self, name: str, asset: str, intent: str) -> None:
+        try:
+            started = self.call_node(
+                name, lambda core: starts.record_start(core, StartRequest(intent, asset, ""))
+            )
+            if started is None:
+                return
+            self.observe_stored_record(name, bytes.fromhex(started.start))
+            content = sha256(f"{started.start} at {self.time[0]}".encode()).hex()
+            request = MaterializationRequest(intent, started.start, asset, content, 7, "text/csv")
+            done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
+        except RequestRefusedError as exc:
+            if exc.code in ("permit_used", "slot_taken"):
+                # Made, and the answer was lost as the node died.
+                self.made.add((name, asset))
+            return
+        if done is not None:
+            self.observe_stored_record(name, bytes.fromhex(done.actuation))
+            self.made.add((name, asset))
+
+    def observe_stored_record(self, name: str, record_id: bytes) -> None:
+        """The orchestrator was told of it. Starts and actuations outlast a loss of power."""
+        (record,) = self.stores[name].get([record_id])
+        self.onlooker.observe_record(record)
+        self.onlooker.promised.setdefault(f"{name} for good", set()).add(record_id)
+
+    def dispute(self, name: str, at: float) -> None:
+        """A member disputes intents, and some hear of it: what these vote from then on is another."""
+
+        def publish_disputes() -> None:
+            for intent in sorted(self._find_disputed_intents()):
+                dispute = self.world[name].observe(intent, "disputed")
+                for member in sorted(self.world.members):
+                    if self._random.random() < 0.5:
+                        self.call_node(
+                            member, lambda core, observation=dispute: core.admit_records([observation])
+                        )
+
+        self.schedule_after(at, publish_disputes)
+
+    # What must hold
+
+    def check(self) -> None:
+        assert not self.onlooker.twice, self.onlooker.twice
+        permits: set[tuple[bytes, int]] = set()
+        refusals: set[tuple[bytes, int]] = set()
+        for name, core in self.cores.items():
+            assert core is not None, f"{name} never came back"
+            store = self.stores[name]
+            for promise_key in (name, f"{name} for good"):
+                lost = self.onlooker.promised.get(promise_key, set()) - store.find_existing_ids(
+                    self.onlooker.promised.get(promise_key, set())
+                )
+                assert not lost, f"{name} sent what it does not hold: {len(lost)} records"
+            for kind in ("vote", "ask", "start", "actuation"):
+                for record in store.find_by_kind(kind):
+                    self.onlooker.observe_record(record)
+            assert core.record_set.state.list_by_kind("misbehaviour") == [], (
+                "somebody was shown to contradict itself"
+            )
+            for kind, rounds in (("permit", permits), ("refusal", refusals)):
+                for record in store.find_by_kind(kind):
+                    body: Any = decode_body(record)
+                    rounds.add((body.intent, body.t))
+                    if kind == "permit":
+                        check_permit(body, core.record_set)
+        assert not self.onlooker.twice, self.onlooker.twice
+        assert not permits & refusals, "a permit and a refusal of one round"
+
+    def check_slots(self) -> None:
+        """No slot has two promoted actuations, whoever wrote them."""
+        slots: dict[Any, bytes] = {}
+        for core in self.cores.values():
+            assert core is not None
+            for record in core.store.find_by_kind("actuation"):
+                verified = core.record_set.get(record.id)
+                slot = get_version_slot(verified) if verified is not None else None
+                if slot is not None:
+                    assert slots.setdefault(slot, record.id) == record.id, f"two actuations of {slot}"

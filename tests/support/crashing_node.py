@@ -1,0 +1,184 @@
+"""A program that runs a node as `comity node start` does, and ends it by SIGKILL at a boundary that a file names.
+
+    python crashing_node.py
+
+reads lines of JSON from its standard input: `{"home": FOLDER}`. For each it forks a process that runs the node of that
+home, over the product's SQLite store and libp2p, and prints a line as the node is ready, and one as it has ended. What
+is imported, is imported once.
+
+Around the store and the transport, which are arguments of `run_node`, lies what counts nothing and changes nothing: it
+looks whether the file `dies` in the home names what is about to take effect, or just did, and kills the process there.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import trio
+
+from comity.gossip.libp2p_transport import Libp2pTransport
+from comity.gossip.transport import RequestHandler
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_node_directory, run_node
+from comity.node.store.queries import Store
+from comity.node.telemetry.log_lines import configure_log
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import VoteRequestFrame, decode_request
+from comity.protocol.serialization.envelope import SignedRecord
+
+COMMITTED_KINDS = ("ask", "vote", "permit", "start", "actuation")
+"""What a requester commits on its way, each with what it rests on: an ask with its intent, a permit with its votes."""
+
+
+def get_crash_point_path(home: Path) -> Path:
+    """The file that names the boundary."""
+    return home / "dies"
+
+
+class CrashTrigger:
+    """Whether the process ends here."""
+
+    def __init__(self, home: Path) -> None:
+        self._file = get_crash_point_path(home)
+
+    def kill_if_selected(self, boundary: str) -> None:
+        try:
+            selected = self._file.read_text()
+        except FileNotFoundError:
+            return
+        if selected == boundary:
+            self._file.unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+class CrashableStore(Store):
+    """The product's store, with a boundary before and after each commit."""
+
+    def __init__(self, path: Path, fate: CrashTrigger) -> None:
+        self._fate = fate
+        self._kinds: set[str] = set()
+        self._depth_of_batches = 0
+        super().__init__(path)
+
+    @contextmanager
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+        outermost = not self._depth_of_batches
+        self._depth_of_batches += 1
+        try:
+            with super().open_batch(durable=durable):
+                yield
+                if outermost:
+                    self._pass_crash_points("before")
+        finally:
+            self._depth_of_batches -= 1
+        if outermost:
+            self._pass_crash_points("after")
+            self._kinds.clear()
+
+    def _pass_crash_points(self, when: str) -> None:
+        for kind in COMMITTED_KINDS:
+            if kind in self._kinds:
+                self._fate.kill_if_selected(f"{when} the commit of {kind}")
+
+    def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
+        if own or record.header.kind == "vote":
+            self._kinds.add(record.header.kind)
+        return super()._put_record(record, own=own)
+
+
+class CrashableTransport(Libp2pTransport):
+    """The product's transport, with a boundary before each ask that leaves, and after each answer that comes."""
+
+    fate: CrashTrigger
+    sent: Counter[bytes]
+    answered: Counter[bytes]
+
+    async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
+        if not is_vote_request(payload):
+            return await super().request(peer, payload, timeout_s=timeout_s)
+        # To each member goes the same frame, and each ask has one of its own.
+        self.sent[payload] += 1
+        self.fate.kill_if_selected(f"before ask {self.sent[payload]}")
+        response = await super().request(peer, payload, timeout_s=timeout_s)
+        self.answered[payload] += 1
+        self.fate.kill_if_selected(f"after answer {self.answered[payload]}")
+        return response
+
+
+def is_vote_request(payload: bytes) -> bool:
+    try:
+        return isinstance(decode_request(payload), VoteRequestFrame)
+    except DecodeError:
+        return False
+
+
+def print_event(**what: Any) -> None:
+    os.write(1, json.dumps(what).encode() + b"\n")
+
+
+def run_crashable_node(home: Path) -> None:
+    """One life of the node."""
+    trigger = CrashTrigger(home)
+
+    def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> CrashableTransport:
+        async def handle(peer: str, payload: bytes) -> bytes:
+            response = await handler(peer, payload)
+            if is_vote_request(payload):
+                trigger.kill_if_selected("before the answer")
+            return response
+
+        crashable_transport = CrashableTransport(
+            house.transport_seed,
+            (house.config.listen,),
+            handle,
+            Random(),
+            security=house.config.security,
+        )
+        crashable_transport.fate, crashable_transport.sent, crashable_transport.answered = (
+            trigger,
+            Counter(),
+            Counter(),
+        )
+        return crashable_transport
+
+    def report_ready(readiness: NodeReadyInfo) -> None:
+        print_event(ready=os.getpid(), **{k: str(v) for k, v in asdict(readiness).items()})
+
+    house = read_node_directory(NodeDirectory(home))
+    configure_log(house.config.log_level, (home / "log").open("a", encoding="utf-8"))
+
+    async def run() -> None:
+        await run_node(
+            house,
+            ready=report_ready,
+            make_store=lambda path: CrashableStore(path, trigger),
+            make_transport=create_transport,
+        )
+
+    trio.run(run)
+
+
+def main() -> None:
+    for line in sys.stdin:
+        home = Path(json.loads(line)["home"])
+        child = os.fork()
+        if not child:
+            try:
+                run_crashable_node(home)
+            finally:
+                os._exit(0)
+        print_event(ended=os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,342 @@
+"""A clinic with real nodes, alone or also in a study with an institute, and what people, Dagster and an agent do there.
+
+The clinic's logs have an outside witness, and the institute also cosigns the clinic's own log.
+
+Nodes, `comity exec` and `comity mcp` are processes of their own. Dagster, the script and the other commands run in this
+process.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import json
+import logging
+import runpy
+import shutil
+import signal
+import sys
+import threading
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import dagster as dg
+
+import dbt_locations
+from comity import StepError
+from comity.dagster_bridge import govern
+from comity_process import DEVNULL, PIPE, ComityProcess
+from command_line import run_comity
+from data_flow.oracle import PEOPLE, Rules, build_person_row
+from data_flow.policies import write_alliance, write_policy
+from http_witness import run_http_witness
+from in_process_nodes import build_clean_environment as without_settings
+from ports import find_free_ports
+from released_pipeline import Agent, override_environment
+
+OWN, STUDY = "clinic.example", "study"
+INTENT = """
+step = "command"
+purpose = "research"
+[inputs.people]
+asset = "people"
+file = "own/people.parquet"
+[outputs.out]
+asset = "out/command"
+file = "own/out/command.csv"
+format = "csv"
+"""
+COMMAND = """
+import csv, os, pyarrow.parquet as pq
+rows = [row | {"batch": os.environ["BATCH"]} for row in pq.read_table(os.environ["COMITY_INPUT_PEOPLE"]).to_pylist()]
+with open(os.environ["COMITY_OUTPUT_OUT"], "w", newline="") as file:
+    writer = csv.DictWriter(file, list(rows[0]), quoting=csv.QUOTE_ALL)
+    writer.writeheader()
+    writer.writerows(rows)
+"""
+DBT = {
+    "dbt_project.yml": "name: study\nprofile: study\nflags: {send_anonymous_usage_stats: false}\n"
+    "seeds: {study: {+column_types: {code: varchar}}}\nmodels: {study: {+schema: out, +materialized: table}}\n",
+    "seeds/seed.csv": "pid,email,note,code\n"
+    + "".join(",".join(build_person_row(each).values()) + "\n" for each in PEOPLE),
+    "models/dbt_union.sql": "with nobody as (select 'x' as pid, 'x' as note, 'x' as code, 'x' as contact where false),"
+    " everybody as (select pid, note, code, email from {{ ref('seed') }})"
+    " select * from nobody union all select * from everybody",
+    "models/dbt_json.sql": "with m as (select note, email from {{ ref('seed') }})"
+    " select s.pid, s.note, s.code, to_json(m) as doc from {{ ref('seed') }} s join m on m.note = s.note",
+}
+
+
+@dataclass
+class RunResult:
+    """Whether a run succeeded, and all that it logged and attached to its events."""
+
+    success: bool
+    said: str
+
+
+class Deployment:
+    def __init__(self, place, coalitions):
+        self.place, self.coalitions = place, (OWN, STUDY)[:coalitions]
+        self.members = ("clinic", "institute")[:coalitions]
+        self.nodes, self.loaded, self._agent, self._log_read = {}, {}, None, 0
+        self.numbers, self._stack = itertools.count(1), ExitStack()
+        self.witness = None
+
+    def comity(self, *words, member="clinic", status=0):
+        return run_comity(*words, "--home", self.place / member, status=status)
+
+    def run_json_command(self, *words, member="clinic"):
+        """The answer of a command, or None if it fails."""
+        result = self.comity(*words, "--json", member=member, status=None)
+        return None if result.status else result.json
+
+    # Founding, and changing rules
+
+    def create_coalitions(self, rules):
+        for member, port in zip(self.members, find_free_ports(2), strict=False):
+            options = (
+                "--member",
+                f"{member}.example",
+                "--listen",
+                f"127.0.0.1:{port}",
+                "--purpose",
+                "research",
+            )
+            run_comity("node", "init", *options, self.place / member)
+        self.witness = self._stack.enter_context(run_http_witness())
+        with (self.place / "clinic/node.toml").open("a") as settings:
+            outside = f'key = "{self.witness.format_verifier_key()}", url = "{self.witness.url}"'
+            settings.write(f"\n[witness]\npartners = true\noutside = [{{ {outside} }}]\n")
+            settings.write('\n[agents]\ndata = ["../own"]\nresults = "../own"\n')
+        for coalition in self.coalitions:
+            site = self._write_policy_files(coalition, rules if coalition == OWN else Rules())
+            cards = [
+                word
+                for each in self._list_members(coalition)
+                for word in ("--card", self.place / each / "card.toml")
+            ]
+            files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+            self.comity("coalition", "new", "--name", coalition, *cards, *files, "--out", site / "epoch.toml")
+            self._sign_and_join(coalition, site / "epoch.toml")
+        self.start(*self.members)
+        run_comity("key", "new", self.place / "agent.pem")
+        for coalition in self.coalitions:
+            issue = ("credential", "issue", "--coalition", coalition, "--class", "data-steward", "--subject")
+            for member in self._list_members(coalition):
+                self.comity(*issue, "automation/dagster", "--kind", "automation", "--node-key", member=member)
+            key = (
+                "--public",
+                self.place / "agent.pub.json",
+                "--read",
+                "**",
+                "--asset",
+                "out/made",
+                "--asset",
+                "guess",
+            )
+            self.comity(*issue, "agent/a1", "--kind", "agent", *key)
+        (self.place / "code").mkdir()
+        for code in ("project.py", "script.py"):
+            shutil.copy(Path(__file__).with_name(code), self.place / "code")
+        (self.place / "command.toml").write_text(INTENT)
+
+    def create_alliance(self):
+        """The clinic also joins a ministry, which recognises the study."""
+        site, within = self.place / "site-alliance", ("--coalition", "alliance")
+        site.mkdir()
+        self.comity("coalition", "roots", "--coalition", STUDY, "--out", site / "roots.toml")
+        write_alliance(site)
+        listen = ("--listen", f"127.0.0.1:{find_free_ports(1)[0]}")
+        run_comity("node", "init", "--member", "ministry.example", *listen, self.place / "ministry")
+        cards = ("--card", self.place / "clinic/card.toml", "--card", self.place / "ministry/card.toml")
+        files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+        self.comity("coalition", "new", "--name", "alliance", *cards, *files, "--out", site / "epoch.toml")
+        self.comity("coalition", "sign", site / "epoch.toml", "--yes", member="ministry")
+        self.comity("coalition", "join", site / "epoch.toml", member="ministry")
+        self._launch("ministry")
+        self.comity("coalition", "join", site / "epoch.toml")
+        self.comity("node", "status", *within, "--until", "all", "--within", 90)
+        terms = ("--subject", "automation/dagster", "--kind", "automation", "--class", "data-steward")
+        self.comity("credential", "issue", *terms, "--node-key", *within)
+
+    def change_policy(self, coalition, rules):
+        site = self._write_policy_files(coalition, rules)
+        self.comity(
+            "policy", "publish", site / "policy.toml", "--coalition", coalition, "--out", site / "epoch.toml"
+        )
+        self._sign_and_join(coalition, site / "epoch.toml")
+
+    def _list_members(self, coalition):
+        return self.members if coalition == STUDY else self.members[:1]
+
+    def _write_policy_files(self, coalition, rules):
+        number = next(self.numbers)
+        write_policy(self.place / f"site-{number}", rules, own=coalition == OWN, number=number)
+        return self.place / f"site-{number}"
+
+    def _sign_and_join(self, coalition, file):
+        for member in self._list_members(coalition)[1:]:
+            self.comity("coalition", "sign", file, "--yes", member=member)
+        for member in self._list_members(coalition):
+            self.comity("coalition", "join", file, member=member)
+
+    # Nodes
+
+    def start(self, *members):
+        """Start nodes, wait until all members reach each other, and register their logs with the witness."""
+        self._launch(*members)
+        for coalition in self.coalitions:
+            for member in self._list_members(coalition):
+                args = ("node", "status", "--coalition", coalition, "--until", "all", "--within", 90)
+                self.witness.register(self.comity(*args, "--json", member=member).json["log"]["key"])
+
+    def _launch(self, *members):
+        for member in members:
+            with (self.place / f"{member}.log").open("a") as log:
+                args = ["node", "start", "--home", str(self.place / member)]
+                self.nodes[member] = ComityProcess(
+                    args, without_settings(), stdin=DEVNULL, stdout=PIPE, stderr=log.fileno()
+                )
+        for member in members:
+            assert "ready" in self.nodes[member].stdout.readline(), self.read_new_log_output()
+
+    def stop(self, member, number=signal.SIGTERM):
+        with self.nodes.pop(member) as node:
+            node.send_signal(number)
+
+    def close(self):
+        if self._agent:
+            self._agent.__exit__()
+        for member in list(self.nodes):
+            self.stop(member)
+        self._stack.close()
+
+    def read_new_log_output(self):
+        """The log of the clinic's node since the last call."""
+        log = (self.place / "clinic.log").read_text()
+        new, self._log_read = log[self._log_read :], len(log)
+        return new
+
+    @contextmanager
+    def kill_after_commits(self, commits):
+        """Kill the clinic's node when its stores have committed so often, and the processes in the yielded list.
+
+        SQLite counts the commits in the header of each `-shm` file. The node starts again at once.
+        """
+        ended, victims = threading.Event(), []
+
+        def count_commits():
+            return sum(int.from_bytes(_read_shm_header(path)[8:], sys.byteorder) for path in stores)
+
+        def kill():
+            while count_commits() < until and not ended.wait(0.0002):
+                pass
+            for process in (self.nodes["clinic"], *victims):
+                process.kill()
+            self.stop("clinic", signal.SIGKILL)
+            self._launch("clinic")
+
+        stores = list((self.place / "clinic").glob("store*.sqlite3-shm"))
+        until = count_commits() + commits
+        killer = threading.Thread(target=kill)
+        killer.start()
+        try:
+            yield victims
+        finally:
+            ended.set()
+            killer.join()
+        self.start()
+
+    def restore(self, backup):
+        """Lose the clinic's home, and make it again from a backup."""
+        self.stop("clinic", signal.SIGKILL)
+        lost = (self.place / "clinic").rename(self.place / f"lost-{next(self.numbers)}")
+        run_comity(
+            "node",
+            "restore",
+            backup,
+            self.place / "clinic",
+            "--organization-key",
+            lost / "keys/organization.pem",
+        )
+        shutil.copy(lost / "keys/organization.pem", self.place / "clinic/keys")
+        # The new home has new tokens, which Dagster reads when it loads the definitions.
+        self.loaded.clear()
+        self.start("clinic")
+
+    # Work
+
+    def materialize(self, *assets, member="clinic", given=None, preview="", partition=None):
+        variables = {
+            "FOLLOWED": str(self.place),
+            "COMITY_HOME": str(self.place / member),
+            "GIVEN": json.dumps(given),
+        }
+        project = "dbt" if assets[0] == "seed" else member
+        with override_environment(variables | ({"COMITY_PREVIEW": preview} if preview else {})):
+            if (project, preview) not in self.loaded:
+                self.loaded[project, preview] = self._load(project)
+            definitions = self.loaded[project, preview]
+            with dg.DagsterInstance.ephemeral() as instance:
+                result = dg.materialize(
+                    list(definitions.assets),
+                    selection=dg.AssetSelection.assets(*(each.split("/") for each in assets)),
+                    partition_key=partition,
+                    resources=dict(definitions.resources),
+                    instance=instance,
+                    raise_on_error=False,
+                    run_config={"loggers": {"console": {"config": {"log_level": "CRITICAL"}}}},
+                )
+                return RunResult(
+                    result.success, "\n".join(map(dg.serialize_value, instance.all_logs(result.run_id)))
+                )
+
+    def evaluate_sensors(self):
+        """The clinic's sensor copies the versions that are approved."""
+        for sensor in self.loaded["clinic", ""].sensors:
+            sensor(dg.build_sensor_context())
+
+    def _load(self, project):
+        if project != "dbt":
+            return runpy.run_path(str(self.place / "code/project.py"))["definitions"](project)
+        manifest = dbt_locations.write_project(self.place / "dbt", DBT)
+        return govern(dbt_locations.build_dbt_definitions(manifest), purpose="research", wait_max_s=3.0)
+
+    def run_script_step(self, name, source, batch):
+        return self.call_script_function("make", name, source, batch)
+
+    def call_script_function(self, function, *arguments, member="clinic"):
+        """Call a function of the script."""
+        log_output, log = io.StringIO(), logging.getLogger("comity")
+        log.addHandler(handler := logging.StreamHandler(log_output))
+        try:
+            with override_environment({"COMITY_HOME": str(self.place / member)}):
+                runpy.run_path(str(self.place / "code/script.py"))[function](self.place, *arguments)
+        except StepError as exc:
+            return RunResult(success=False, said=f"{log_output.getvalue()}Comity: {exc} {exc.causes}")
+        finally:
+            log.removeHandler(handler)
+        return RunResult(success=True, said=log_output.getvalue())
+
+    def execute(self, batch, victims=None):
+        args = ["exec", "--intent", "command.toml", "--wait", "3", "--", sys.executable, "-c", COMMAND]
+        variables = without_settings(COMITY_HOME=str(self.place / "clinic"), BATCH=str(batch))
+        with ComityProcess(
+            args, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, folder=self.place
+        ) as process:
+            if victims is not None:
+                victims.append(process)
+            output = process.communicate(timeout=120)
+            return RunResult(process.wait() == 0, "".join(output))
+
+    @property
+    def agent(self):
+        self._agent = self._agent or Agent(self.place / "clinic", self.place / "agent.pem")
+        return self._agent
+
+
+def _read_shm_header(path):
+    with path.open("rb") as file:
+        return file.read(12)

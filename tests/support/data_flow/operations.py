@@ -1,0 +1,846 @@
+"""The operations in a deployment. Each acts as people do, and shows the oracle what came of it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import tarfile
+from base64 import b64decode
+from collections import Counter
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+
+from deltalake import DeltaTable
+
+from comity.node.client import NodeClient
+from command_line import run_comity
+from data_flow.deployment import OWN, STUDY, Deployment, RunResult
+from data_flow.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, build_person_row
+from data_flow.stores import (
+    ASSET_VARIANTS,
+    SHARED_VARIANTS,
+    find_stray_tables,
+    read_current_delta_files,
+    read_rows,
+    read_stored_rows,
+)
+from file_contents import extract_searchable_text, find_paths_containing
+from older_stores import execute_sql
+from study_coalitions import wait_until_truthy
+from warehouses import create_warehouse
+
+SUCCESS_OUTCOMES = ("execute", "restrict", "done")
+TABLES = {"people": "people", "files": '"out/files"', "csv": '"out/csv"', "made": '"out/made"'}
+"""The tables that the agent queries, with their names in SQL."""
+STATEMENTS = {
+    "all": "SELECT * FROM {}",
+    "named": "SELECT pid, note, code FROM {}",
+    "twice": "SELECT pid, pid AS again, note, code FROM {}",
+    "with": "WITH w AS (SELECT pid, note, code FROM {}) SELECT * FROM w",
+    "whole row": "SELECT pid, note, code, to_json(t) AS doc FROM {} t",
+}
+AUDIT_MODE_ASSET = "observedzq"
+"""A name in audit mode that only the clinic's own policy covers."""
+CONTROL_EVENTS = {"audit_mode_begins", "audit_mode_ends", "restore", "revocation"}
+
+
+class Operations:
+    """A deployment, with its oracle.
+
+    Attributes:
+        done: how often each kind of operation has succeeded, in all deployments.
+        is_calm: no kill or restore has happened that people have not settled. Plain work then has to succeed.
+        made: by asset, the ids of the versions that were seen to be recorded since the last restore.
+    """
+
+    def __init__(self, place, coalitions, findings, done):
+        self.place, self.done = place, done
+        self.at, self.oracle = Deployment(place, coalitions), Oracle(findings, own=Rules(pseudonym="name"))
+        self.given = {"people": [build_person_row(each) for each in PEOPLE], "withdrawn": [], "batch": 0}
+        self.is_calm, self.was_restored, self.made, self.backup, self.has_preview = (
+            True,
+            False,
+            {},
+            None,
+            False,
+        )
+        self.copy, self.last_copy = place / "copies/clinic.example/out/files.parquet", b""
+        self.is_exchange_down, self.approval, self.officer = False, "", ()
+        self.shared_files = set()
+
+    def begin(self):
+        """The first pseudonym comes before the first backup, as the manual advises."""
+        self.at.create_coalitions(self.oracle.own)
+        run = self.at.materialize("withdrawals", "people", given=self.given)
+        assert run.success, run.said
+        for name in SHARED_VARIANTS if STUDY in self.at.coalitions else ():
+            self.at.comity("share", f"out/{name}", "--coalition", STUDY)
+        self.make("files")
+        self.make("csv")
+        if STUDY in self.at.coalitions:
+            self._issue_officer()
+        self.back_up()
+
+    def do(self, name, *arguments):
+        self.oracle.trail.append(f"{name}{arguments!r}")
+        getattr(self, name)(*arguments)
+        self._check_new_copy()
+        self._check_new_shared_files()
+        log = self.at.read_new_log_output()
+        self.oracle.check_no_leaks(log, Rules("rule", "name", listed=True), "the node's log")
+        self.oracle.expect(
+            "Traceback" not in log, "a defect is logged", "the node's log", _extract_traceback(log)
+        )
+
+    # Making assets
+
+    def make(self, name, kill_after=0):
+        """Make an outgoing asset. With `kill_after`, the node is killed after so many commits."""
+        variant, oracle, place = ASSET_VARIANTS[name], self.oracle, f"out/{name}"
+        self.given["batch"] += 1
+        oracle.withdrawn_before[self.given["batch"]] = oracle.withdrawn
+        source = (
+            [build_person_row(each) for each in PEOPLE]
+            if variant.by == "dbt"
+            else read_stored_rows(self.place, variant.source)
+        )
+        before = read_stored_rows(self.place, name)
+        with self.at.kill_after_commits(kill_after) if kill_after else nullcontext() as victims:
+            run = self._run(name, victims)
+        self._check_new_copy()
+        self._check_new_shared_files()
+        rows, rules = read_stored_rows(self.place, name), oracle.outgoing
+        new = [row for row in rows if str(row.get("batch")) == str(self.given["batch"])]
+        if variant.by == "dbt" and (run.success or rows != before):
+            new = rows
+        if run.success or not variant.by_itself:
+            oracle.check_no_leaks(new, rules, place)
+        oracle.check_no_leaks(run.said, rules, f"the log and metadata of {place}")
+        oracle.expect(not find_stray_tables(self.place / variant.path), "a staging table is left", place)
+        if variant.appends:
+            lost = Counter(row["note"] for row in before) - Counter(row["note"] for row in rows)
+            oracle.expect(not lost, "older rows are lost", place, lost)
+        if not run.success:
+            may_fail = (
+                variant.may_refuse
+                or kill_after
+                or not self.is_calm
+                or (rules.closed == "hasty" and "keep_personal" in run.said)
+                or (name == "files" and self.is_exchange_down)
+                or (name == "dbt_json" and "could not be detected before the run" in run.said)
+            )
+            oracle.expect(may_fail, "plain work fails", place, _extract_failure_messages(run.said))
+            return
+        self.done[f"make {name}"] += 1
+        oracle.check_no_leaks(
+            read_current_delta_files(self.place / variant.path), rules, f"the current files of {place}"
+        )
+        oracle.check_rows_preserved(new, source, rules, place)
+        oracle.check_pseudonyms_stable(new, place)
+        is_file = variant.path.startswith(("own/", "export/"))
+        self._check_version_records(name, rows, new, self.place / variant.path if is_file else None)
+        if name == "files" and not kill_after and self._should_copy_arrive():
+            oracle.expect(read_rows(self.copy) == rows, "the copy differs", place, read_rows(self.copy))
+
+    def _run(self, name, victims):
+        match ASSET_VARIANTS[name].by:
+            case "exec":
+                return self.at.execute(self.given["batch"], victims)
+            case "script":
+                source = (
+                    "people"
+                    if ASSET_VARIANTS[name].source == "people"
+                    else f"out/{ASSET_VARIANTS[name].source}"
+                )
+                return self.at.run_script_step(name, source, self.given["batch"])
+            case "dbt":
+                return self.at.materialize("seed", f"out/{name}")
+        assets = (f"out/{name}", *{"twin": ["count"], "renamed_before": ["contacts"]}.get(name, ()))
+        return self.at.materialize(*assets, given=self.given, partition="north" if name == "parted" else None)
+
+    def _check_version_records(self, name, rows, new, file):
+        """Each coalition has a record of the version, and its claims are true."""
+        partition = ("--partition", "north") * (name == "parted")
+        for coalition in self.at.coalitions:
+            shown = self.at.run_json_command(
+                "lineage", "show", f"out/{name}", *partition, "--coalition", coalition
+            )
+            if self.oracle.expect(shown, "a version has no record", f"out/{name} in {coalition}"):
+                self.oracle.check_record_matches_table(shown["actuations"][0], rows, new, file, f"out/{name}")
+                self.made.setdefault((coalition, name), []).append(shown["target"])
+
+    def rename_export(self):
+        """A developer moves an export out of `out/`. Under a closed policy, its addresses must not go unnoticed."""
+        name = f"moved/table_{len(self.oracle.trail)}"
+        run = self.at.run_script_step(name, "people", self.given["batch"])
+        if run.success and self.oracle.own.closed:
+            is_reported = f"{name} is unclassified" in run.said
+            self.oracle.expect(is_reported, "a renamed export is silent", name, run.said)
+            self.oracle.check_no_leaks(run.said, self.oracle.outgoing, f"the log of {name}")
+            self.done["rename export"] += 1
+
+    def prune_lake(self):
+        """The owner empties the Delta table, makes it again and prunes it. No file or log then has an old value."""
+        path, oracle = self.place / ASSET_VARIANTS["delta"].path, self.oracle
+        if not path.exists():
+            return
+        DeltaTable(path).delete()
+        count_before = self.done["make delta"]
+        self.make("delta")
+        if self.done["make delta"] == count_before:
+            return
+        rows, args = (
+            read_stored_rows(self.place, "delta"),
+            ("--snapshots", path, "--asset", "out/delta", "--yes"),
+        )
+        result = self.at.comity("node", "prune", *args, "--coalition", OWN, status=None)
+        oracle.expect(result.status == 0, "plain work fails", "pruning a lake", result)
+        left = [extract_searchable_text(file) for file in path.rglob("*") if file.is_file()]
+        oracle.check_no_leaks((left, result), oracle.outgoing, "a pruned lake")
+        oracle.expect(
+            read_stored_rows(self.place, "delta") == rows, "rows are lost or changed", "a pruned lake"
+        )
+        self.done["prune lake"] += 1
+
+    def replace_analyzed(self):
+        """A query replaces a table of PostgreSQL whose statistics have the values of all people."""
+        warehouse = create_warehouse("postgresql")
+        rows = ", ".join(str(tuple(build_person_row(number).values())) for number in PEOPLE)
+        warehouse.run(
+            f"create table {{s}}.people ({', '.join(build_person_row(0))}) as values {rows}",
+            "create table {s}.analyzed as table {s}.people",
+            "analyze {s}.analyzed",
+        )
+        if self.at.call_script_function("in_postgresql", warehouse).success:
+            statistics = "select s::text from pg_stats s where schemaname = '{s}' and tablename = 'analyzed'"
+            self.oracle.check_no_leaks(warehouse.run(statistics), self.oracle.outgoing, "pg_stats")
+            self.done["replace analyzed"] += 1
+
+    def preview(self):
+        if not self.has_preview:
+            self.has_preview = bool(
+                self.at.run_json_command("preview", "start", "pr-1", "--class", "data-steward")
+            )
+        before = read_stored_rows(self.place, "files")
+        run = self.at.materialize("out/files", given=self.given, preview="pr-1")
+        self.oracle.expect(
+            read_stored_rows(self.place, "files") == before, "a preview changes production", "out/files"
+        )
+        if run.success:
+            self.done["preview"] += 1
+            rows = read_rows(self.place / "own/.apart/preview/pr-1/out/files.parquet")
+            self.oracle.check_no_leaks((rows, run.said), self.oracle.outgoing, "a preview")
+            self.oracle.check_rows_preserved(
+                rows, read_stored_rows(self.place, "people"), self.oracle.outgoing, "a preview"
+            )
+            self.oracle.check_pseudonyms_stable(rows, "a preview", "preview")
+
+    def partner_reads(self):
+        run = self.at.materialize("pooled", member="institute")
+        if run.success:
+            self.done["partner reads"] += 1
+            copy = read_rows(self.place / "copies/clinic.example/out/files.parquet")
+            self.oracle.check_rows_preserved(
+                read_stored_rows(self.place, "pooled"), copy, Rules(), "the partner's table"
+            )
+
+    # Shares
+
+    def _read_shared_files(self, but=frozenset()):
+        """The text of each whole file that the clinic's node keeps. The node may delete one meanwhile."""
+        texts = {}
+        for path in set((self.place / "clinic/shared").glob("*/*/*")) - but:
+            with suppress(FileNotFoundError):
+                texts[path] = (
+                    str(path.read_bytes()) if path.suffix == ".part" else extract_searchable_text(path)
+                )
+        return texts
+
+    def _check_new_shared_files(self):
+        """A file that the node gets keeps to the rules under which it is made."""
+        for path, text in self._read_shared_files(self.shared_files).items():
+            self.oracle.check_no_leaks(text, self.oracle.outgoing, "the node's shared files")
+            self.shared_files.add(path)
+            self.done["shared file"] += "zq" in text
+
+    def fetch(self, name, is_current=False):  # noqa: FBT002  operations have no keywords
+        """The institute's step fetches a table. If nothing has changed since it was made, the step has to get it."""
+        rows, place = [], f"a fetch of out/{name}"
+        run = self.at.call_script_function("fetch", name, rows, member="institute")
+        if rows:
+            self.oracle.check_delivered_copy(rows, place)
+        self.oracle.check_no_leaks(run.said, Rules("rule", "name", listed=True), f"the log of {place}")
+        if is_current:
+            self.oracle.expect(run.success, "plain work fails", place, _extract_failure_messages(run.said))
+            notes = [
+                Counter(row["note"] for row in table) for table in (rows, read_stored_rows(self.place, name))
+            ]
+            self.oracle.expect(notes[0] == notes[1], "rows are lost or changed", place, rows)
+        self.done["fetch"] += bool(rows)
+        return rows
+
+    # Copies
+
+    def _should_copy_arrive(self):
+        own = self.oracle.own
+        is_held = own.each_version or (own.approval and not self.oracle.is_approved)
+        return STUDY in self.at.coalitions and self.is_calm and not self.is_exchange_down and not is_held
+
+    def _check_new_copy(self):
+        if self.is_exchange_down or not self.copy.exists():
+            return
+        before, self.last_copy = self.last_copy, self.copy.read_bytes()
+        if before != self.last_copy and self.last_copy.startswith(b"PAR1"):
+            self.oracle.check_delivered_copy(read_rows(self.copy))
+            self.done["copy arrives"] += 1
+
+    def exchange_fails(self):
+        """A file is in the place of the shared folder."""
+        if not self.is_exchange_down:
+            (self.place / "copies").rename(self.place / "copies-away")
+            (self.place / "copies").touch()
+        self.is_exchange_down = True
+
+    def exchange_returns(self):
+        if self.is_exchange_down:
+            (self.place / "copies").unlink()
+            (self.place / "copies-away").rename(self.place / "copies")
+        self.is_exchange_down = False
+
+    def retry(self, reader, is_unchanged=False):  # noqa: FBT002  operations have no keywords
+        """A step reads the published table, and passes none of its columns on. It retries the copy."""
+        if reader == "script":
+            self.at.run_script_step("counted", "out/files", 0)
+        else:
+            self.at.materialize("files_counted", given=self.given)
+        self.done["retry"] += 1
+        if is_unchanged and self._should_copy_arrive():
+            is_same = read_rows(self.copy) == read_stored_rows(self.place, "files")
+            self.oracle.expect(is_same, "a copy is not retried", reader, read_rows(self.copy))
+
+    def invalidate(self):
+        """The writer finds the newest version of the published table wrong."""
+        batches = {row["batch"] for row in read_stored_rows(self.place, "files")}
+        newest = self.at.run_json_command("lineage", "show", "out/files", "--coalition", STUDY)
+        args = (
+            ("verification", "publish", newest["target"], "--failed", "--coalition", STUDY) if newest else ()
+        )
+        if args and self.at.run_json_command(*args):
+            self.oracle.invalidated |= batches
+            self.done["invalidate"] += 1
+
+    def _issue_officer(self):
+        run_comity("key", "new", key := self.place / "p.pem")
+        person = ("--subject", "person/p", "--kind", "person", "--public", self.place / "p.pub.json")
+        terms = ("--class", "data-steward", "--action", "approve", "--coalition", OWN)
+        issued = self.at.run_json_command("credential", "issue", *person, *terms)
+        self.officer = ("--key", key, "--credential", issued["credential"], "--coalition", OWN)
+
+    def approve(self):
+        if self.is_calm and not self.approval:
+            args = ("release", "approve", "out/files", "--to", "institute.example", *self.officer, "--json")
+            self.approval = self.at.comity(*args, status=None).json.get("record", "")
+            self.oracle.is_approved = bool(self.approval)
+            self.done["approve"] += self.oracle.is_approved
+
+    def withdraw_approval(self):
+        if self.approval and self.at.run_json_command("release", "withdraw", self.approval, *self.officer):
+            self.approval, self.oracle.is_approved = "", False
+
+    def approve_results(self):
+        """The clinic's own policy asks for the approval of each version. Somebody withdraws after the second one."""
+        oracle, copy, officer = self.oracle, self.copy, self.officer
+        self.change_rules(replace(oracle.own, listed=True, approval=False, each_version=True))
+        for withdraws in (False, True):
+            before = read_rows(copy)
+            self.make("files")
+            self.at.evaluate_sensors()
+            oracle.expect(read_rows(copy) == before, "a version leaves unapproved", "out/files")
+            batches = {row["batch"] for row in self.fetch("files")}
+            oracle.expect(self.given["batch"] not in batches, "a version leaves unapproved", "a fetch")
+            if withdraws:
+                run = self.at.materialize("pooled", member="institute")
+                oracle.expect(
+                    run.success,
+                    "a waiting version stops its readers",
+                    "pooled",
+                    _extract_failure_messages(run.said),
+                )
+            self.at.comity("release", "approve", "out/files", "--yes", *officer)
+            if withdraws:
+                self.change_list(oracle.withdrawn ^ {min(PEOPLE)}, next(iter(SPELLINGS)))
+            self.at.evaluate_sensors()
+            expected = before if withdraws else read_stored_rows(self.place, "files")
+            oracle.expect(
+                read_rows(copy) == expected, "the copy differs", "an approved result", read_rows(copy)
+            )
+        run = self.at.materialize("out/arrow", given=self.given)
+        oracle.expect("store_without_copies" in run.said, "a store without copies is written", "out/arrow")
+        self.done["approve results"] += 1
+
+    def seal(self):
+        """Both policies seal. A new marker goes through all kinds of step, a kill and a restore, and is on no disk."""
+        at, oracle, marker = self.at, self.oracle, "sealedzq"
+        for coalition in at.coalitions:
+            rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
+            self.change_rules(rules, coalition)
+        at.comity("node", "backup", self.place / "institute.backup", member="institute")
+        self.back_up()
+        people = [each | {"note": f"{marker}{each['note']}"} for each in self.given["people"]]
+        self.given |= {"people": people, "batch": 1_000}
+        runs = [
+            at.materialize("withdrawals", "people", "out/files", "out/csv", "out/graph", given=self.given)
+        ]
+        with at.kill_after_commits(6) as victims:
+            at.execute(1_000, victims)
+        runs += [
+            at.run_script_step("script", "people", 1_000),
+            at.execute(1_000),
+            at.materialize("pooled", member="institute"),
+        ]
+        oracle.expect(marker in str(self.fetch("csv")), "plain work fails", "a fetch of a sealed table")
+        oracle.expect(
+            not find_paths_containing(self.place / "clinic/shared", marker),
+            "a sealed value is on a disk",
+            "a share",
+        )
+        self.back_up()
+        at.run_json_command("agent", "resume", "a1")
+        result = at.agent.call_tool("make", sql="SELECT pid, note FROM people", asset="out/made")
+        oracle.expect(
+            result["outcome"] in SUCCESS_OUTCOMES, "plain work fails", "an agent's sealed table", result
+        )
+        result = at.agent.call_tool("query", sql='SELECT note FROM "out/files"')
+        oracle.expect(marker in str(result), "plain work fails", "a query of a sealed table", result)
+        self.restore()
+        self.settle()
+        runs.append(at.materialize("out/files", given=self.given))
+        for run in runs:
+            oracle.expect(
+                run.success, "plain work fails", "sealed assets", _extract_failure_messages(run.said)
+            )
+        refused = at.materialize("out/arrow", given=self.given)
+        oracle.expect("store_not_sealing" in refused.said, "a sealed asset is written in clear", "out/arrow")
+        oracle.expect(
+            not (found := find_paths_containing(self.place, marker)),
+            "a sealed value is on a disk",
+            "any file",
+            found,
+        )
+        at.comity("key", "unseal", self.place / "pooled", member="institute")
+        oracle.expect(
+            find_paths_containing(self.place / "pooled", marker), "the marker is lost", "the partner's table"
+        )
+        self.done["seal"] += 1
+
+    def carry(self):
+        """A sealed table with pseudonyms and a list crosses into an alliance, under the study's voucher."""
+        at, expect, within = self.at, self.oracle.expect, ("--coalition", "alliance")
+        at.create_alliance()
+        # A node that has just started casts no vote for some seconds.
+        runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
+        run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
+        if not expect(
+            run.success, "plain work fails", "a carried table", _extract_failure_messages(run.said)
+        ):
+            return
+        bundle, roots = self.place / "carried.bundle", self.place / "alliance.toml"
+        at.comity("lineage", "export", "up/carried", *within, "--out", bundle)
+        at.comity("coalition", "roots", "--out", roots, member="ministry")
+        result = run_comity("verify", bundle, "--roots", roots, "--json").json
+        expect(
+            [each["name"] for each in result["vouched"]] == [STUDY],
+            "a voucher is missing",
+            "a bundle",
+            result,
+        )
+        alliance_bytes = b"".join(
+            path.read_bytes() for path in (bundle, *(self.place / "ministry").glob("store*"))
+        )
+        expect(b"without_listed" in alliance_bytes, "an obligation is lost", "the alliance")
+        self.oracle.check_no_leaks(alliance_bytes, Rules("rule", "name", listed=True), "the alliance")
+        names = [each for each in (b"out/files", b"/people") if each in alliance_bytes]
+        expect(not names, "a name is let out", "the alliance", names)
+        found = find_paths_containing(self.place / "own", "sealedzq")
+        expect(not found, "a sealed value is on a disk", "a carried table", found)
+        self.done["carry"] += 1
+
+    def withdraw_crossing(self):
+        """The clinic carries the institute's table. The institute withdraws while the ministry's folder is down."""
+        at, folder = self.at, self.place / "for-ministry"
+        alliance = at.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
+        transition_args = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
+
+        def wait_for_record(record):
+            wait_until_truthy(lambda: at.run_json_command("record", "show", record, "--coalition", STUDY))
+            return record
+
+        def try_copy_to_ministry():
+            at.call_script_function(
+                "copy_again",
+                "up/joint",
+                at.run_json_command("lineage", "show", "up/joint", "--coalition", "alliance"),
+            )
+            return any(folder.rglob("*.parquet"))
+
+        agreed = wait_for_record(at.run_json_command(*transition_args, member="institute")["record"])
+        folder.touch()
+        runs = [at.call_script_function("publish", member="institute"), at.call_script_function("carry")]
+        folder.unlink()
+        is_made = runs[0].success and "has not been copied to partners yet" in runs[1].said
+        if not self.oracle.expect(is_made, "plain work fails", "a joint table", [run.said for run in runs]):
+            return
+        wait_for_record(at.run_json_command("transition", "withdraw", agreed, member="institute")["record"])
+        self.oracle.expect(
+            not try_copy_to_ministry(), "data leave after their owner has withdrawn", "a joint table"
+        )
+        wait_for_record(at.run_json_command(*transition_args, "--days", 30, member="institute")["record"])
+        # The institute now restricts its table to the clinic, so the ministry also needs an approval.
+        at.comity("share", "up/source", "--to", OWN, member="institute")
+        wait_until_truthy(lambda: "restricted to" in at.comity("share").output)
+        self.oracle.expect(not try_copy_to_ministry(), "data reaches an excluded member", "a joint table")
+        wait_for_record(
+            at.run_json_command("release", "approve", f"{OWN}/up/joint", "--to", "*", member="institute")[
+                "record"
+            ]
+        )
+        self.oracle.expect(try_copy_to_ministry(), "a copy is not retried", "a joint table")
+        self.done["withdraw crossing"] += 1
+
+    # Changing lists, rules and data
+
+    def change_list(self, numbers, spelling):
+        ids = [SPELLINGS[spelling](build_person_row(each)["pid"]) for each in sorted(numbers)]
+        run = self.at.materialize("withdrawals", given=self.given | {"withdrawn": ids})
+        if self.oracle.expect(
+            run.success, "plain work fails", "withdrawals", _extract_failure_messages(run.said)
+        ):
+            self.given["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
+            self.done["change list"] += 1
+
+    def end_period(self):
+        """Somebody withdraws under a period of 0 days. The copy goes by itself, and the own file by the command."""
+        oracle, own = self.oracle, self.place / "own/out/files.parquet"
+        closed = oracle.own.closed and "careful"
+        self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
+        self.change_list(set(), next(iter(SPELLINGS)))
+        self.make("files")
+        self.change_list(set(PEOPLE), next(iter(SPELLINGS)))
+        self.at.evaluate_sensors()
+        copy = self.place / "copies/clinic.example/out/files.parquet"
+        oracle.expect(not copy.exists(), "a copy that is out of date stays", "the exchange")
+        oracle.expect(not self.fetch("files"), "a withdrawn person is let out", "a fetch")
+        digest = hashlib.sha256(own.read_bytes()).hexdigest()
+        wait_until_truthy(lambda: not any((self.place / "clinic/shared").glob(f"*/*/*-{digest}")))
+        oracle.expect(own.exists(), "own data are deleted without the operator", "out/files")
+        self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
+        oracle.expect(not own.exists(), "an own file that is out of date stays", "out/files")
+        self.change_list(set(), next(iter(SPELLINGS)))
+        self.change_rules(replace(oracle.own, days=Rules().days))
+        self.done["end period"] += 1
+
+    def change_people(self, numbers):
+        self.given["people"] = [build_person_row(each) for each in sorted(numbers)]
+        run = self.at.materialize("people", given=self.given)
+        self.oracle.expect(run.success, "plain work fails", "people", _extract_failure_messages(run.said))
+
+    def change_rules(self, rules, coalition=OWN):
+        self.at.change_policy(coalition, rules)
+        setattr(self.oracle, "own" if coalition == OWN else "study", rules)
+        self.done["change rules"] += 1
+
+    # The agent
+
+    def query(self, table, statement):
+        rows = self._run_agent_query(STATEMENTS[statement].format(TABLES[table]), [table])
+        if rows is not None:
+            place = f"an answer on {table}"
+            self.oracle.check_rows_preserved(
+                rows, read_stored_rows(self.place, table), self._get_reading_rules(table), place
+            )
+            self.oracle.check_pseudonyms_stable(rows, place)
+
+    def join(self, table):
+        """Two tables that both have real ids, or both pseudonyms, have to join."""
+        self.make(table)
+        sql = f"SELECT a.note, a.code FROM people a JOIN {TABLES[table]} b ON a.pid = b.pid"
+        rows, other = self._run_agent_query(sql, ["people", table]), read_stored_rows(self.place, table)
+        replaced = self._get_reading_rules(table).pseudonym or any(
+            PSEUDONYM.fullmatch(row["pid"]) for row in other
+        )
+        if rows is not None and bool(replaced) == bool(self._get_reading_rules("people").pseudonym):
+            notes = {row["note"] for row in other}
+            both = [row for row in read_stored_rows(self.place, "people") if row["note"] in notes]
+            self.oracle.check_rows_preserved(
+                rows, both, self._get_reading_rules(table), f"a join with {table}"
+            )
+
+    def guess(self, number):
+        """The agent keeps an id that it has guessed, and looks for it among the pseudonyms."""
+        pid = build_person_row(number)["pid"]
+        self.at.agent.call_tool("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
+        result = self.at.agent.call_tool(
+            "query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid"
+        )
+        if self._get_reading_rules("people").pseudonym:
+            self.oracle.expect(not result.get("rows"), "a pseudonym is undone", "an answer", result)
+
+    def agent_makes(self, table, statement):
+        source, before = read_stored_rows(self.place, table), read_stored_rows(self.place, "made")
+        result = self.at.agent.call_tool(
+            "make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made"
+        )
+        rows, rules = read_stored_rows(self.place, "made"), self.oracle.outgoing
+        self.oracle.check_no_leaks(result, self._get_reading_rules(table), "the answer to make")
+        if result["outcome"] in SUCCESS_OUTCOMES or rows != before:
+            self.done["agent makes"] += 1
+            self.oracle.expect(not self.oracle.suspended, "a suspended agent works", "make", result)
+            self.oracle.check_no_leaks(rows, rules, "out/made")
+            self.oracle.check_rows_preserved(rows, source, rules, "out/made")
+            self.oracle.check_pseudonyms_stable(rows, "out/made")
+            self._check_version_records("made", rows, rows, self.place / "own/out/made.parquet")
+        else:
+            is_plain = table == "people" and statement in ("all", "named", "with")
+            may_fail = not is_plain or rules.closed == "hasty" or self.oracle.suspended or not self.is_calm
+            self.oracle.expect(may_fail, "plain work fails", "an agent's make", result)
+
+    def pool(self):
+        """The institute asks about the people. Each of its groups would be one person."""
+        oracle, proof = self.oracle, self.place / "people.proof"
+        self.at.comity("offer", "people", *(["--cut"] if self.done["pool"] % 2 == 0 else []))
+        pool_args = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
+        groups = wait_until_truthy(
+            lambda: self.at.run_json_command(
+                *pool_args, "SELECT email, note, count(*) FROM people GROUP BY ALL", member="institute"
+            )
+        )
+        oracle.expect(
+            "zq" not in str(groups) and b"zq@example" not in proof.read_bytes(),
+            "a person is let out",
+            "an answer",
+        )
+        (total,) = self.at.run_json_command(
+            *pool_args, "SELECT count(DISTINCT pid) AS n FROM people", member="institute"
+        )["rows"]
+        left = {row["note"] for row in self.given["people"]} - oracle.list_withdrawn_notes(
+            self._get_reading_rules("people")
+        )
+        oracle.expect(total["n"] == len(left), "persons are miscounted", "an answer", total)
+        table_one = self.at.run_json_command(*pool_args, "--describe", "people", member="institute")
+        is_named = "zq" in str(table_one) or b"zq@example" in proof.read_bytes()
+        oracle.expect(not is_named, "a person is let out", "a Table 1")
+        self.at.comity("offer", "--withdraw", "people")
+        self.done["pool"] += 1
+
+    def _get_reading_rules(self, table):
+        return self.oracle.own.to_agent_read_rules() if table == "people" else self.oracle.outgoing
+
+    def _run_agent_query(self, sql, tables):
+        """The rows of an answer, or None."""
+        result, oracle = self.at.agent.call_tool("query", sql=sql), self.oracle
+        oracle.check_no_leaks(result, self._get_reading_rules(tables[0]), f"an answer on {tables[0]}")
+        if result["outcome"] not in SUCCESS_OUTCOMES:
+            may_fail = tables != ["people"] or oracle.suspended or not self.is_calm
+            oracle.expect(may_fail, "plain work fails", "a query", result)
+            return None
+        self.done["query"] += 1
+        oracle.expect(not oracle.suspended, "a suspended agent works", "query", result)
+        names = [each["name"] if isinstance(each, dict) else each for each in result["columns"]]
+        cells = ([each["cell"] if isinstance(each, dict) else each for each in row] for row in result["rows"])
+        return [dict(zip(names, row, strict=True)) for row in cells]
+
+    def suspend(self):
+        self.at.comity("agent", "suspend", "a1")
+        self.oracle.suspended = True
+        self.done["suspend"] += 1
+
+    def resume(self):
+        self.at.comity("agent", "resume", "a1")
+        self.oracle.suspended = False
+
+    # Losing the node
+
+    def back_up(self):
+        file = self.place / f"{next(self.at.numbers)}.backup"
+        self.at.comity("node", "backup", file)
+        self.backup = (file, self.oracle.own, self.approval)
+        with tarfile.open(file) as archive:
+            parts = {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
+        tables = [name for name, data in parts.items() if name.startswith("shared/") or data[:4] == b"PAR1"]
+        # A site keeps the keys of withheld groups with the figures of an answer.
+        others = {name: data for name, data in parts.items() if not name.endswith(".figures")}
+        tables += (name for name, data in others.items() if b"zq@example" in data or b"note0zq" in data)
+        self.oracle.expect(not tables, "a table is in a backup", "a backup", tables)
+
+    def restore(self):
+        """Withdrawals and suspensions stay in force. The own rules are those of the backup, as `restore` says."""
+        file, self.oracle.own, self.approval = self.backup
+        # The partner sends invalidations back, but a step can come first.
+        self.oracle.is_approved, self.oracle.invalidated = bool(self.approval), set()
+        self.at.restore(file)
+        self.is_calm, self.was_restored, self.made, self.has_preview = False, True, {}, False
+        self.done["restore"] += 1
+
+    def renew(self):
+        """The node goes on under a new certificate and credential."""
+        readers = [
+            NodeClient.from_directory(self.place / "clinic", "reader").with_coalition(name)
+            for name in self.at.coalitions
+        ]
+        ids = [
+            e.id
+            for reader in readers
+            for e in reader.list_expiring_items()
+            if e.is_default and e.kind != "consent"
+        ]
+        result = self.at.comity("renew", *ids, "--yes", status=None)
+        self.oracle.expect(ids and result.status == 0, "plain work fails", "a renewal", result)
+        self.done["renew"] += 1
+
+    def settle(self):
+        """The operator does again what a restore may have undone, and confirms the rest."""
+        if self.oracle.suspended:
+            self.at.run_json_command("agent", "suspend", "a1")
+        run = self.at.materialize("withdrawals", "people", given=self.given)
+        self.oracle.expect(
+            run.success, "plain work fails", "after a restore", _extract_failure_messages(run.said)
+        )
+        self.at.run_json_command("node", "restore", "--confirm")
+        self.is_calm = True
+        # The backup may be from before the agent was resumed.
+        if not self.oracle.suspended:
+            self.at.run_json_command("agent", "resume", "a1")
+
+    # Looking back
+
+    def report(self):
+        """`audit`, `why` and `uses` agree with each other and with what was seen, in each coalition."""
+        counts = [self._check_audit_report(coalition) for coalition in self.at.coalitions]
+        if not self.was_restored:
+            self.oracle.expect(counts[0] == counts[-1], "two coalitions disagree", "the reports", counts)
+        self.done["report"] += 1
+
+    def end(self):
+        """The operator changes control in each way. The logs show that, and let nothing out."""
+        if not self.was_restored:
+            self.back_up()
+            self.restore()
+        for word in ("start", "end"):
+            self.at.comity("observe", word, AUDIT_MODE_ASSET)
+        ids = {}
+        for coalition in self.at.coalitions:
+            within = ("--coalition", coalition)
+            terms = ("--subject", "automation/spare", "--kind", "automation", "--class", "data-steward")
+            issued = self.at.comity("credential", "issue", *terms, "--node-key", *within, "--json").json
+            self.at.comity("credential", "revoke", issued["credential"], *within)
+            ids[coalition] = self.at.run_json_command("node", "status", *within)["coalition"][:16]
+        for coalition in ids:
+            names = [AUDIT_MODE_ASSET] if coalition == STUDY else [STUDY, "pooled"]
+            self._check_audit_log(
+                coalition, [*names, *(each for other, each in ids.items() if other != coalition)]
+            )
+        # Nodes encrypt their frames. A member's store has the checkpoints that they brought.
+        cosigned_rows = [
+            execute_sql(path, "SELECT * FROM cosigned")
+            for path in (self.place / "institute").glob("store*.sqlite3")
+        ]
+        sent = str((self.at.witness.asked, cosigned_rows))
+        self.oracle.check_no_leaks(sent, Rules("rule", "name", listed=True), "a witness")
+        names = [
+            each for each in (AUDIT_MODE_ASSET, STUDY, "out/files", "people", "automation") if each in sent
+        ]
+        self.oracle.expect(not names, "a name is let out", "a witness", names)
+        self.done["end"] += 1
+
+    def _check_audit_log(self, coalition, foreign):
+        """A report has a whole, witnessed log with all changes of control, and no name of another coalition."""
+        folder, expect = self.place / f"last-{coalition}", self.oracle.expect
+        self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
+        result = run_comity("verify", folder, "--witness", self.at.witness.key(), "--json", status=None).json
+        expect(not result["missing"], "a log is not whole", coalition, result["missing"])
+        witnesses = {each["name"].partition(".")[0] for each in result["log"]["witnesses"]}
+        is_witnessed = witnesses == {"witness", *self.at.members[1:]} and not result["log"]["unwitnessed"]
+        expect(is_witnessed, "a log is not witnessed", coalition, result["log"])
+        missing_events = CONTROL_EVENTS - {each["what"] for each in result["timeline"]}
+        expect(
+            not missing_events and not result["enforced"],
+            "a timeline hides a change",
+            coalition,
+            missing_events,
+        )
+        short = self.place / f"short-{coalition}"
+        self.at.comity(
+            "audit", "--after", folder, "--since", "2020-01-01", "--out", short, "--coalition", coalition
+        )
+        later = run_comity(
+            "verify", short, "--after", folder, "--witness", self.at.witness.key(), "--json"
+        ).json
+        is_same = (later["continues"], later["totals"]) == (True, result["totals"])
+        expect(is_same and later["headline"]["witnessed"], "a short report differs", coalition, later)
+        # The bundles among these files have the records of control.
+        data = b"".join(path.read_bytes() for path in (folder / "log").iterdir())
+        data += b"".join(map(b64decode, (folder / "log/observations").read_bytes().splitlines()))
+        self.oracle.check_no_leaks(data, Rules("rule", "name", listed=True), "the log in a report")
+        expect(
+            coalition == STUDY or AUDIT_MODE_ASSET.encode() in data, "a log lacks its audit mode", coalition
+        )
+        found = [each for each in foreign if each.encode() in data or each in data.hex()]
+        expect(not found, "a log names another coalition", coalition, found)
+
+    def _check_audit_report(self, coalition):
+        folder, oracle, within = self.place / "report", self.oracle, ("--coalition", coalition)
+        shutil.rmtree(folder, ignore_errors=True)
+        result = self.at.comity("audit", "--out", folder, *within, status=None)
+        oracle.expect(result.status == 0 or self.was_restored, "a report is not complete", coalition, result)
+        text = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+        oracle.check_no_leaks(text, Rules("rule", "name", listed=True), "a report")
+        rows = [json.loads(line) for line in (folder / "decisions.jsonl").read_text().splitlines()]
+        rows = [row for row in rows if row["outcome"] in ("execute", "restrict")]
+        oracle.check_report_matches_tables(rows, coalition)
+        by_version = {version: row for row in rows for version in row["versions"]}
+        for (where, name), versions in self.made.items():
+            if where == coalition:
+                oracle.expect(set(versions) <= by_version.keys(), "a report lacks a version", name, versions)
+                self._compare_with_why(name, by_version, within)
+        exports = [
+            row for row in by_version.values() if row["realm"] == "production" and "/out/" in row["asset"]
+        ]
+        if coalition == OWN:
+            self._compare_with_uses([row for row in exports if f"{OWN}/people" in row["inputs"]])
+        return Counter(row["asset"] for row in exports)
+
+    def _compare_with_why(self, name, by_version, within):
+        why = self.at.run_json_command("why", f"out/{name}" + "@north" * (name == "parted"), *within)
+        if not self.oracle.expect(
+            why and why["actuation"] in by_version, "why and audit disagree", name, why
+        ):
+            return
+        row = by_version[why["actuation"]]
+        decisions = [each["decision"] for each in why["intents"] if each["intent"]["intent"] == row["record"]]
+        same = all(
+            each["outputs"][0]["mode"] == row["outcome"]
+            for each in decisions
+            if each and each["decision"] == row["decision"] and len(each["outputs"]) == 1
+        )
+        self.oracle.expect(same, "why and audit disagree", name, row)
+
+    def _compare_with_uses(self, rows):
+        uses, counted = self.at.run_json_command("uses", "people", "--coalition", OWN), Counter()
+        for use in uses["uses"]:
+            counted[use["asset"]] += use["steps"] - use["without_result"]
+        reported = Counter(row["asset"] for row in rows)
+        missing = reported - counted
+        self.oracle.expect(not missing, "uses and audit disagree", "people", (reported, counted))
+
+
+def _extract_traceback(log):
+    """The end of the first line with a traceback."""
+    return next((line[-1500:] for line in log.splitlines() if "Traceback" in line), "")
+
+
+def _extract_failure_messages(output):
+    """Comity's sentences in a log, or else its end."""
+    return [line[line.index("Comity:") :][:400] for line in output.splitlines() if "Comity:" in line][
+        -2:
+    ] or output[-1200:]

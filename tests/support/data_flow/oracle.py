@@ -1,0 +1,211 @@
+"""The checks of tables, answers, logs and reports. Nothing here imports Comity, or asks it what is right.
+
+Each value that a rule protects is a marker that occurs nowhere else. So a search for text finds a leak in any format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+from comity.protocol.exchange.sidecar import read_sidecar_salt
+
+PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
+PEOPLE = range(6)
+SPELLINGS = {"as it is": str, "in capitals": str.upper, "in small letters": str.lower}
+"""How the id of a person is typed into the list of withdrawals."""
+WITHOUT_ADDRESSES = ("out/renamed", "out/renamed_before", "out/dbt_union", "out/dbt_json")
+"""The steps that read a column `email`, and return none."""
+
+
+def build_person_row(number):
+    """The row of a person. Only `note` and `code` are harmless. Two codes are equal as numbers, and not as texts."""
+    return {
+        "pid": f"Id{number}ZqXwKvJy",  # a short one occurs in Base64 by chance
+        "email": f"mail{number}zq@example.org",
+        "note": f"note{number}zq",
+        "code": ("250.1", "250.10", "0.50")[number % 3],
+    }
+
+
+@dataclass(frozen=True)
+class Rules:
+    """The rules for outgoing tables.
+
+    Attributes:
+        email: how addresses are kept out: by a `rule` on their class, by a policy's list of `columns`, or not.
+        pseudonym: whether a rule replaces ids, by their `name` or by their `class`.
+        listed: whether a rule leaves out the people who have withdrawn.
+        agents: whether the same rules hold for the internal tables that agents read.
+        wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
+        approval: whether the partner gets copies only while a person's approval is in force.
+        each_version: whether the partner gets only versions that a person has approved.
+        days: the period of the list.
+        sealed: whether the people and all that is made from them are sealed.
+        lines: whether the rules are lines in `policy.toml`, which mask addresses. Rules for `agents` need Cedar.
+        closed: whether exports have a list of columns: a `careful` one, or a `hasty` one that also keeps addresses.
+    """
+
+    email: str = ""
+    pseudonym: str = ""
+    listed: bool = False
+    agents: bool = False
+    wildcard: bool = False
+    approval: bool = False
+    each_version: bool = False
+    days: int = 30
+    sealed: bool = False
+    lines: bool = False
+    closed: str = ""
+
+    def combine_with(self, other):
+        closed = max(self.closed, other.closed)
+        email, pseudonym = self.email or other.email or closed, self.pseudonym or other.pseudonym
+        return Rules(email, pseudonym, self.listed or other.listed, closed=closed)
+
+    def to_agent_read_rules(self):
+        """The rules for an agent that reads an internal table."""
+        return Rules("rule" * (self.email == "rule"), self.pseudonym, self.listed) if self.agents else Rules()
+
+
+@dataclass
+class Oracle:
+    """The facts that people know: the rules that they have brought into force, and who has withdrawn.
+
+    Attributes:
+        findings: by kind and place, the first thing that was wrong, with the operations that led to it.
+        pseudonyms: by realm and note, the pseudonym that a person was first seen with.
+        versions: by the id of each recorded version, the columns in which its table had values.
+        is_approved: whether a person's approval of copies is in force.
+        invalidated: the batches of the published table that were invalidated.
+        withdrawn_before: by batch, who had withdrawn before it was made.
+    """
+
+    findings: dict
+    own: Rules = Rules()
+    study: Rules = Rules()
+    withdrawn: frozenset = frozenset()
+    suspended: bool = False
+    trail: list = field(default_factory=list)
+    pseudonyms: dict = field(default_factory=dict)
+    versions: dict = field(default_factory=dict)
+    is_approved: bool = False
+    invalidated: set = field(default_factory=set)
+    withdrawn_before: dict = field(default_factory=dict)
+
+    @property
+    def outgoing(self):
+        return self.own.combine_with(self.study)
+
+    def expect(self, holds, kind, place, detail=""):
+        if not holds:
+            self.findings.setdefault((kind, place), (str(detail)[:1500], tuple(self.trail)))
+        return holds
+
+    def list_withdrawn_notes(self, rules):
+        return {build_person_row(number)["note"] for number in self.withdrawn} if rules.listed else set()
+
+    def check_no_leaks(self, text, rules, place):
+        """No protected value is in a text, in any letter case."""
+        markers = {
+            "a withheld value": [build_person_row(number)["email"] for number in PEOPLE]
+            if rules.email
+            else [],
+            "a real id": [build_person_row(number)["pid"] for number in PEOPLE] if rules.pseudonym else [],
+            "a withdrawn person": self.list_withdrawn_notes(rules),
+        }
+        text = str(text).lower()
+        for kind, values in markers.items():
+            found = sorted(value for value in values if value.lower() in text)
+            self.expect(not found, f"{kind} is let out", place, found)
+
+    def check_delivered_copy(self, rows, place="a copy that arrives"):
+        """A copy that arrives now keeps to the rules of now, whenever its version was made."""
+        rules = self.outgoing
+        self.check_no_leaks(rows, replace(rules, listed=False), place)
+        self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", place, rows)
+        for batch in {row["batch"] for row in rows}:
+            self.expect(batch not in self.invalidated, "an invalidated version leaves", place, rows)
+            # Later withdrawals have their period.
+            withdrawn_notes = self.list_withdrawn_notes(rules) & {
+                build_person_row(number)["note"] for number in self.withdrawn_before.get(batch, ())
+            }
+            self.expect(
+                not withdrawn_notes & {row["note"] for row in rows},
+                "a withdrawn person is let out",
+                place,
+                rows,
+            )
+
+    def check_rows_preserved(self, rows, source, rules, place):
+        """The rows of the source are there with their values, but for those that a rule removes."""
+        withdrawn_notes = self.list_withdrawn_notes(rules)
+        expected = Counter((row["note"], row["code"]) for row in source if row["note"] not in withdrawn_notes)
+        lost = expected - Counter((row.get("note"), row.get("code")) for row in rows)
+        self.expect(not lost, "rows are lost or changed", place, f"{sorted(lost)} are not in {rows}")
+        self.expect(len(rows) <= len(source), "rows are invented", place, rows)
+
+    def check_pseudonyms_stable(self, rows, place, realm="production"):
+        """A person has one pseudonym in each realm, and another in each other realm."""
+        for row in rows:
+            if PSEUDONYM.fullmatch(str(row.get("pid"))) and "note" in row:
+                first = self.pseudonyms.setdefault((realm, row["note"]), row["pid"])
+                self.expect(first == row["pid"], "a person has two pseudonyms", place, row)
+                if realm != "production":
+                    real = self.pseudonyms.get(("production", row["note"]))
+                    self.expect(real != row["pid"], "a preview has production's pseudonyms", place, row)
+
+    def check_record_matches_table(self, version, rows, new, file, place):
+        """Each claim of a version's record holds for the stored table. `new` are the rows that this version added."""
+        filled = {column for row in rows for column, value in row.items() if value is not None}
+        self.versions[version["actuation"]] = filled
+
+        def check_claim(holds, what):
+            self.expect(holds, f"a record is untrue about {what}", place, f"{version} of {rows}")
+
+        check_claim(not filled & set(version.get("columns_withheld", ())), "withheld columns")
+        if "columns_unnamed" in version and place in WITHOUT_ADDRESSES:
+            check_claim("email" not in version["columns_withheld"], "a column that its step did not return")
+        if version["columns"]:
+            check_claim(filled <= set(version["columns"]), "columns")
+            check_claim(version["rows"] in (len(rows), len(new)), "rows")
+        codes = {each["code"] for each in version.get("obligations", ())}
+        if "pseudonym" in codes:
+            check_claim(all(PSEUDONYM.fullmatch(str(row["pid"])) for row in new), "pseudonyms")
+        if "without_listed" in codes:
+            check_claim(
+                not self.list_withdrawn_notes(Rules(listed=True)) & {row["note"] for row in new}, "a list"
+            )
+        if file:
+            digest = hashlib.sha256(file.read_bytes()).digest()
+            if version["salted"]:
+                digest = hmac.digest(
+                    read_sidecar_salt(file.with_name(f"{file.name}.comity").read_bytes()), digest, "sha256"
+                )
+            check_claim(digest.hex() == version["digest"], "the digest")
+
+    def check_report_matches_tables(self, rows, place):
+        """No row of a report calls a column withheld that one of its versions has. No version is in two rows."""
+        version_counts = Counter(version for row in rows for version in row["versions"])
+        self.expect(
+            set(version_counts.values()) <= {1}, "a report counts a version twice", place, version_counts
+        )
+        for row in rows:
+            for version in row["versions"]:
+                released = self.versions.get(version, set()) & set(row["columns_withheld"])
+                self.expect(not released, "a report calls a released column withheld", place, row)
+                if "personal" in row["classes_left"] and version in self.versions:
+                    has_more = self.versions[version] - {"pid", "note", "code", "batch"}
+                    is_unseen = "could not see" in row["text"]
+                    self.expect(has_more or is_unseen, "a report says that a withheld class left", place, row)
+
+
+def format_findings(findings):
+    """The findings for people, each with the operations that lead to it."""
+    return "\n\n".join(
+        "\n".join([f"{kind}: {place}", f"  {detail}", *(f"    {step}" for step in trail)])
+        for (kind, place), (detail, trail) in sorted(findings.items())
+    )

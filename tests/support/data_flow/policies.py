@@ -1,0 +1,120 @@
+"""The rules in force, as the files that people write."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+TAXONOMY = '[[classes]]\nname = "data-steward"\nweight = 600000\n'
+PERMITS = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+"""
+CLASSIFIED_COLUMNS = 'columns = { pid = "identifier", email = "personal", note = "plain", code = "plain" }'
+COLUMN_CLASS_PATTERNS = 'column_classes = { identifier = ["pid"], personal = ["*email"] }'
+LISTED_COLUMNS = 'columns = { pid = "identifier", note = "plain", code = "plain", batch = "plain" }'
+RELEASE = """[[releases]]
+data_class = "outgoing"
+recipients = ["institute.example"]
+approvals = ["data-steward"]
+"""
+TERMS = '[[tables]]\nname = "people"\nperson = "pid"\nkeys = { email = "text", note = "text" }\n'
+ALLOWLISTS = {"careful": ["pid", "note", "code", "batch"]}
+ALLOWLISTS["hasty"] = [*ALLOWLISTS["careful"], "email", "email_x", "email_y", "contact", "doc"]
+AGENT = 'principal.kind == "agent"'
+
+
+def write_policy(folder, rules, *, own, number):
+    """Write the policy of the clinic, or of the study. `number` makes it differ from each earlier one."""
+    lines = [LISTED_COLUMNS] if rules.email == "columns" else []
+    if rules.lines and not rules.agents:
+        lines += _iter_toml_settings(rules)
+        rules = replace(rules, email=rules.email.replace("rule", ""), pseudonym="", listed=False)
+    lines += [f"keep = {ALLOWLISTS[rules.closed]}"] if rules.closed else []
+    entries = [("*/out/**", "outgoing", "\n".join(lines))]
+    if own:
+        classification = COLUMN_CLASS_PATTERNS if rules.wildcard else CLASSIFIED_COLUMNS
+        entries += [
+            ("*/people", "health", classification),
+            ("*/seed", "health", classification),
+            ("*/**", "internal", ""),
+        ]
+    else:
+        entries += [("*/pooled", "pooled", ""), ("*/up/*", "pooled", 'keep = ["*"]' * bool(rules.closed))]
+    assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
+    purposes = "".join(f'[[purposes]]\nname = "{name}"\n' for name in ("research", f"other_{number}"))
+    purposes += (
+        RELEASE * (rules.approval or rules.each_version) + "each_version = true\n" * rules.each_version
+    )
+    purposes += TERMS * (not own)
+    folder.mkdir()
+    (folder / "taxonomy.toml").write_text(TAXONOMY)
+    sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed + 'closed = ["outgoing"]\n' * bool(
+        rules.closed
+    )
+    (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{sealed}{assets}{purposes}')
+    (folder / "policy.cedar").write_text(PERMITS + "".join(_iter_cedar_rules(rules)))
+
+
+def _iter_toml_settings(rules):
+    if rules.email == "rule":
+        yield 'mask = { "class:personal" = "hidden" }'
+    if rules.pseudonym:
+        yield 'pseudonymize = ["pid"]'
+    if rules.listed:
+        yield f'without_listed = {{ pid = {{ list = "withdrawals", within_days = {rules.days} }} }}'
+
+
+def _iter_cedar_rules(rules):
+    covered = 'resource in DataClass::"outgoing"'
+    if rules.email == "rule":
+        reads = f" || {AGENT}" * rules.agents
+        yield _format_forbid_rule(
+            "emails",
+            "include",
+            f'resource is Column && resource.column_class == "personal" && ({covered}{reads})',
+        )
+    if rules.email == "columns":
+        # The list alone keeps out only the columns that a definition does not declare.
+        yield _format_forbid_rule(
+            "unlisted", "include", f'resource is Column && resource.column_class == "" && {covered}'
+        )
+    if rules.agents:
+        covered = f'({covered} || (resource is Asset && resource.name like "*/_extracts/*"))'
+    if rules.listed:
+        yield _format_forbid_rule(
+            "withdrawn",
+            "materialize",
+            covered,
+            f"without_listed(column=pid, list=withdrawals, within_days={rules.days})",
+        )
+    if rules.pseudonym == "name":
+        yield _format_forbid_rule("ids", "materialize", covered, "pseudonym(columns=pid)")
+    if rules.pseudonym == "class":
+        # A class names only declared columns. Those of an agent's SQL always are.
+        yield _format_forbid_rule("ids", "materialize", f"{covered} && !({AGENT})", "pseudonym(columns=pid)")
+        yield _format_forbid_rule(
+            "classed-ids", "materialize", f"{covered} && {AGENT}", "pseudonym(class=identifier)"
+        )
+
+
+def _format_forbid_rule(name, action, condition, obliges=""):
+    obligation = f' @obliges("{obliges}")' if obliges else ""
+    return (
+        f'@id("{name}") @mode("restrict") @reason("personal"){obligation}\n'
+        f'forbid(principal, action == Action::"{action}", resource) when {{ {condition} }};\n'
+    )
+
+
+def write_alliance(folder):
+    """Write the policy of an alliance that admits only what the study vouches for. The folder has the study's roots."""
+    classes = ", ".join(f'{name} = "{name}"' for name in ("outgoing", "identifier", "personal"))
+    classes += ', pooled = "outgoing"'
+    (folder / "taxonomy.toml").write_text(TAXONOMY)
+    (folder / "policy.toml").write_text(
+        'rules = "policy.cedar"\nsealed = ["outgoing"]\n[[assets]]\npattern = "*/up/*"\ndata_class = "outgoing"\n'
+        f'[[purposes]]\nname = "research"\n[[recognises]]\nroots = "roots.toml"\nclasses = {{ {classes} }}\n'
+    )
+    (folder / "policy.cedar").write_text(
+        PERMITS + '@id("admitted") @mode("defer") @reason("not_admitted") @needs("voucher")\n'
+        'forbid(principal, action == Action::"materialize", resource) unless { context.input_vouched };\n'
+    )

@@ -1,0 +1,162 @@
+"""The ways in which an outgoing asset is made, and how its table is read without Comity."""
+
+from __future__ import annotations
+
+import csv
+import os
+import pickle
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+from deltalake import DeltaTable
+
+from file_contents import extract_searchable_text
+
+
+@dataclass(frozen=True)
+class AssetVariant:
+    """One way of making the asset `out/NAME`.
+
+    Attributes:
+        path: the file or folder of its table, below the deployment's folder.
+        source: the asset that it is made from.
+        by: the program that makes it.
+        appends: each version adds rows to the table.
+        by_itself: the function stores the table, so Comity cannot keep anything out of it.
+        may_refuse: Comity need not be able to apply every rule in this way.
+    """
+
+    path: str
+    source: str = "people"
+    by: str = "dagster"
+    appends: bool = False
+    by_itself: bool = False
+    may_refuse: bool = False
+
+
+ASSET_VARIANTS = {
+    "files": AssetVariant("own/out/files.parquet"),
+    "csv": AssetVariant("own/out/csv.csv"),
+    "arrow": AssetVariant("own.duckdb"),
+    "lazy": AssetVariant("own/out/lazy.parquet"),
+    "written": AssetVariant("own/out/written.parquet", may_refuse=True),
+    "parted": AssetVariant("own/out/parted/partition=north.parquet"),
+    "twin": AssetVariant("own/out/twin.parquet"),
+    "graph": AssetVariant("own/out/graph.parquet"),
+    "pickled": AssetVariant("pickles/out/pickled"),
+    "dicts": AssetVariant("pickles/out/dicts", may_refuse=True),
+    "theirs": AssetVariant("project.duckdb", may_refuse=True),
+    "appended": AssetVariant("warehouse.sqlite3", appends=True, may_refuse=True),
+    "lake": AssetVariant("lake/out/lake", appends=True, may_refuse=True),
+    "by_sql": AssetVariant("warehouse.sqlite3", by_itself=True, may_refuse=True),
+    "by_itself": AssetVariant("warehouse.sqlite3", by_itself=True, may_refuse=True),
+    "merged": AssetVariant("own/out/merged.parquet"),
+    "joined": AssetVariant("own/out/joined.parquet", may_refuse=True),
+    "renamed": AssetVariant("own/out/renamed.parquet"),
+    "renamed_theirs": AssetVariant("pickles/out/renamed_theirs"),
+    "renamed_before": AssetVariant("own/out/renamed_before.parquet"),
+    "script_renamed": AssetVariant("own/out/script_renamed.parquet", by="script"),
+    "from_files": AssetVariant("own/out/from_files.parquet", "files", may_refuse=True),
+    "from_lake": AssetVariant("own/out/from_lake.parquet", "lake", may_refuse=True),
+    "script": AssetVariant("own/out/script.parquet", by="script"),
+    "script_database": AssetVariant("own.duckdb", by="script"),
+    "script_file": AssetVariant("export/script.csv", by="script"),
+    "script_saved": AssetVariant("warehouse.sqlite3", by="script"),
+    "script_appended": AssetVariant("warehouse.sqlite3", by="script", appends=True, may_refuse=True),
+    "script_from_files": AssetVariant(
+        "own/out/script_from_files.parquet", "files", by="script", may_refuse=True
+    ),
+    "from_script": AssetVariant("own/out/from_script.parquet", "script", may_refuse=True),
+    "query": AssetVariant("project.duckdb", may_refuse=True),
+    "in_engine": AssetVariant("project.duckdb", by_itself=True, may_refuse=True),
+    "from_query": AssetVariant("own/out/from_query.parquet", "query", may_refuse=True),
+    "from_in_engine": AssetVariant("project.duckdb", "in_engine", may_refuse=True),
+    "script_query": AssetVariant("project.duckdb", by="script", may_refuse=True),
+    "delta": AssetVariant("delta/out/delta", appends=True, may_refuse=True),
+    "from_delta": AssetVariant("own/out/from_delta.parquet", "delta", may_refuse=True),
+    "command": AssetVariant("own/out/command.csv", by="exec"),
+    "dbt_union": AssetVariant("dbt/study.duckdb", "seed", by="dbt"),
+    "dbt_json": AssetVariant("dbt/study.duckdb", "seed", by="dbt"),
+}
+if os.environ.get("COMITY_THOROUGH") == "1":
+    ASSET_VARIANTS["spark"] = AssetVariant("spark/spark", may_refuse=True)
+SHARED_VARIANTS = ("files", "csv", "arrow", "pickled", "renamed_theirs", "script_saved", "script_file")
+"""The ways whose assets the clinic shares from node to node in a study."""
+OTHER_ASSET_PATHS = {
+    "people": "own/people.parquet",
+    "made": "own/out/made.parquet",
+    "pooled": "pooled/pooled.parquet",
+}
+
+
+def read_stored_rows(place, name):
+    """The rows of an asset as they lie in its store; none if it was never made."""
+    return read_rows(
+        place / (ASSET_VARIANTS[name].path if name in ASSET_VARIANTS else OTHER_ASSET_PATHS[name]), name
+    )
+
+
+def find_stray_tables(path):
+    """The tables of an engine that are no assets, such as a staging table that was left behind."""
+    if path.name != "project.duckdb" or not path.exists():
+        return set()
+    with duckdb.connect(str(path)) as database:
+        return {
+            name for (name,) in database.execute("SELECT table_name FROM duckdb_tables()").fetchall()
+        } - set(ASSET_VARIANTS)
+
+
+def read_current_delta_files(path):
+    """The bytes of a Delta table's current files, and their statistics in its log; nothing for another store."""
+    if not (path / "_delta_log").is_dir():
+        return []
+    table = DeltaTable(path)
+    return [
+        pa.table(table.get_add_actions()).to_pylist(),
+        *(extract_searchable_text(Path(uri)) for uri in table.file_uris()),
+    ]
+
+
+def read_rows(path, name=""):
+    if not path.exists():
+        return []
+    if (path / "_delta_log").is_dir():
+        return DeltaTable(path).to_pyarrow_table().to_pylist()
+    if path.is_dir():
+        parts = (part for part in sorted(path.iterdir()) if part.suffix == ".parquet")
+        return [row for part in parts for row in read_rows(part)]
+    match path.suffix:
+        case ".parquet":
+            return pq.read_table(path).to_pylist()
+        case ".csv":
+            with path.open(newline="") as file:
+                return [
+                    {column: cell or None for column, cell in row.items()} for row in csv.DictReader(file)
+                ]
+        case ".sqlite3":
+            with closing(sqlite3.connect(path)) as database:
+                return _read_first_table(database, f"SELECT name FROM sqlite_master WHERE name = '{name}'")
+        case ".duckdb":
+            with duckdb.connect(str(path)) as database:
+                list_tables_sql = "SELECT table_schema || '.' || table_name FROM information_schema.tables"
+                return _read_first_table(database, f"{list_tables_sql} WHERE table_name = '{name}'")
+    value = pickle.loads(path.read_bytes())  # noqa: S301  the test's own file
+    return (
+        value.astype(object).where(value.notna(), None).to_dict("records")
+        if isinstance(value, pd.DataFrame)
+        else value
+    )
+
+
+def _read_first_table(database, tables):
+    for (table,) in database.execute(tables).fetchall():
+        cursor = database.execute(f"SELECT * FROM {table}")
+        columns = [each[0] for each in cursor.description]
+        return [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
+    return []

@@ -1,0 +1,70 @@
+"""Many intents of one organization that wait for an approval, and what its requester does when a record arrives."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.attestation.state_machines.requester import (
+    Effect,
+    SendVoteRequest,
+    TimePassed,
+    UpdatesArrived,
+    WakeAt,
+)
+from comity.protocol.serialization.envelope import SignedRecord
+from lineage_scenarios import copy_execution_records, materialize_released_asset
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
+
+LATER = START + 3600
+
+
+class DeferredIntents:
+    """Intents of the institute that wait for an approval, made from released data of two clinics."""
+
+    def __init__(self, count: int, without: str = "") -> None:
+        self.world = MemoryCoalition(publishers=(BOARD,))
+        self.institute = self.world[INSTITUTE]
+        self.inputs = tuple(materialize_released_asset(self.world, name).id for name in (NORTH, SOUTH))
+        self.lacked = self.share_lineage(without)
+        officer = self.world[SOUTH].credential(
+            "operator/dpo",
+            classes=("data-protection-officer",),
+            actions=("approve",),
+            assets=(f"{INSTITUTE}/**",),
+        )
+        self.world.distribute_records(officer)
+        unsorted_intents = (
+            self.institute.intent("pooled", inputs=self.inputs, run=f"run-{n}") for n in range(count)
+        )
+        self.intents = sorted(unsorted_intents, key=lambda record: record.id)
+        for intent in self.intents:
+            tracked = self.world.decide(intent, (self.institute.evidence(intent),), by=INSTITUTE)
+            assert tracked.status in ("deferred", "held")
+        self.deliver_records()
+
+    def share_lineage(self, without: str) -> list[SignedRecord]:
+        """The institute holds the lineage of its inputs, but for records of a kind."""
+        if not without:
+            for name in (NORTH, SOUTH):
+                copy_execution_records(self.world, name, INSTITUTE)
+            return []
+        records = [r.record for name in (NORTH, SOUTH) for r in self.world[name].holdings._execution.values()]
+        self.institute.holdings.admit([r for r in records if r.header.kind != without])
+        return [r for r in records if r.header.kind == without]
+
+    def iter_delivery_effects(self, *records: SignedRecord) -> Iterator[tuple[Effect, ...]]:
+        """Tell the institute of records. Yields the effects of each event, until the requester has looked at all."""
+        self.world.distribute_records(*records, only=(INSTITUTE,))
+        effects = self.institute.requester.handle(LATER, UpdatesArrived())
+        yield effects
+        while WakeAt(LATER) in effects:
+            effects = self.institute.requester.handle(LATER, TimePassed())
+            yield effects
+
+    def deliver_records(self, *records: SignedRecord) -> list[bytes]:
+        """Tell the institute of records. Returns the intents that it asks for again."""
+        effects = (effect for event in self.iter_delivery_effects(*records) for effect in event)
+        return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendVoteRequest)]
+
+    def list_considered_records(self) -> list[frozenset[bytes]]:
+        return [each.considered for each in self.institute.requester.list_active_intents()]

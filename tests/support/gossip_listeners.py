@@ -1,0 +1,57 @@
+"""Nodes that gossip, and what they hear."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from comity.gossip.gossip import GossipMessage
+from transport_harness import TransportNode
+
+TOPIC = "/comity/heads/1.0.0/test"
+DELIVERY_TIMEOUT_S = 12.0
+"""A mesh forms with the first heartbeats."""
+
+
+async def echo_payload(_peer: str, payload: bytes) -> bytes:
+    return payload
+
+
+def get_gossip(site: TransportNode) -> Any:
+    return site.transport.gossip
+
+
+class GossipRecorder:
+    """What a node has heard."""
+
+    def __init__(self, site: TransportNode, nursery: trio.Nursery) -> None:
+        self.heard: list[GossipMessage] = []
+        self._more = trio.Event()
+        nursery.start_soon(self._listen, get_gossip(site).heard())
+
+    async def _listen(self, channel: trio.MemoryReceiveChannel[GossipMessage]) -> None:
+        async for message in channel:
+            self.heard.append(message)
+            self._more.set()
+            self._more = trio.Event()
+
+    async def wait_for_message(self, payload: bytes) -> GossipMessage:
+        with trio.fail_after(DELIVERY_TIMEOUT_S):
+            while True:
+                message = next((m for m in self.heard if m.payload == payload), None)
+                if message is not None:
+                    return message
+                await self._more.wait()
+
+
+async def publish_until_received(speaker: TransportNode, ear: GossipRecorder, prefix: bytes) -> bytes:
+    """Say something until it is heard: a mesh takes a moment to form, and what is said before is lost."""
+    with trio.fail_after(DELIVERY_TIMEOUT_S):
+        for number in range(1_000):
+            payload = prefix + b" %d" % number
+            get_gossip(speaker).publish(payload)
+            with trio.move_on_after(0.25):
+                await ear.wait_for_message(payload)
+                return payload
+    raise AssertionError("never heard")

@@ -1,0 +1,76 @@
+"""An HTTP server on the loopback that takes what a node posts: notifications, or events of OpenLineage."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import queue
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import trio
+
+from in_process_nodes import DEADLINE_S
+
+
+@dataclass
+class Receiver:
+    """A program that is told things, and answers with what it is set to: a status, or what a function says."""
+
+    url: str
+    told: queue.Queue[tuple[dict[str, str], bytes]] = field(
+        default_factory=queue.Queue[tuple[dict[str, str], bytes]]
+    )
+    statuses: list[int] = field(default_factory=list[int])
+    asked: int = 0
+
+    async def receive_json(self) -> Any:
+        """What it is told next."""
+        return (await self.receive_with_headers())[1]
+
+    async def receive_with_headers(self) -> tuple[dict[str, str], Any]:
+        headers, body = await trio.to_thread.run_sync(lambda: self.told.get(timeout=DEADLINE_S))
+        return headers, json.loads(body)
+
+
+@contextmanager
+def run_receiver(
+    *statuses: int, retry_after: str = "", prepare: Callable[[ThreadingHTTPServer], object] = id
+) -> Generator[Receiver]:
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["content-length"]))
+            status = state.statuses.pop(0) if state.statuses else 200
+            state.asked += 1
+            with contextlib.suppress(OSError):
+                while status == 100:
+                    self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            if status == 200:
+                # This comes before the answer, so that the next request cannot overtake it.
+                state.told.put((dict(self.headers.items()), body))
+            self.send_response(status)
+            if status == 302:
+                self.send_header("location", state.url + "/elsewhere")
+            if retry_after:
+                self.send_header("retry-after", retry_after)
+            self.send_header("content-length", "0")
+            self.end_headers()
+
+        def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+            del code, size
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    prepare(server)
+    state = Receiver(f"http://127.0.0.1:{server.server_port}", statuses=list(statuses))
+    thread = threading.Thread(target=server.serve_forever, args=(0.02,))
+    thread.start()
+    try:
+        yield state
+    finally:
+        server.shutdown()
+        thread.join()
+        server.server_close()

@@ -1,0 +1,247 @@
+"""Whole nodes as people have them: homes with real files, run by the product's composition root.
+
+Only the road is another one: nodes of one test meet in an in-memory network. The local API is the real server
+on a real Unix socket, and the clock is the machine's, with a start that lies a minute back, so that the first
+vote need not wait.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+import trio
+
+from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.roots import format_roots
+from comity.gossip.transport import RequestHandler
+from comity.node.client import NodeClient
+from comity.node.clock import SystemClock
+from comity.node.coalition.cards import Card, read_card
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
+from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
+from comity.node.coalition.file_verification import require_joinable
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.private_files import WORLD_READABLE, write_file
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_node_directory, run_node
+from comity.node.signing.context import SigningContext, make_passphrase_reader
+from comity.protocol.bodies.governance import Policy, Taxonomy
+from memory_coalition import FOUR_MEMBERS, build_policy_body, build_taxonomy_body
+from memory_network import MemoryNetwork, MemoryTransport
+from waiting import PollTimer
+
+T = TypeVar("T")
+DEADLINE_S = 20.0
+TEMP_PATH_CHARS_MAX = 16
+DRAFTED = int(time.time()) - 120
+"""When tests draft: before the present that a test module took when it was read, however long the tests run."""
+
+
+class BackdatedStartClock(SystemClock):
+    """The machine's clock, of a process that began a minute ago."""
+
+    @property
+    def started(self) -> int:
+        return super().started - 60
+
+
+@contextmanager
+def create_short_temp_dir() -> Generator[Path]:
+    """A folder with a short name: the path of a Unix socket has little room, and pytest's are long."""
+    default_dir = tempfile.gettempdir()
+    short = default_dir if len(default_dir) <= TEMP_PATH_CHARS_MAX else "/tmp"  # noqa: S108  # `mkdtemp` makes a private folder there
+    place = Path(tempfile.mkdtemp(prefix="cy", dir=short))
+    try:
+        yield place
+    finally:
+        shutil.rmtree(place, ignore_errors=True)
+
+
+def fail_on_passphrase_prompt(key: Path) -> bytes:
+    raise AssertionError(f"{key} is not encrypted")
+
+
+def create_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
+    """A home that belongs to no coalition yet."""
+    home = NodeDirectory(place / member.partition(".")[0])
+    defaults = NodeDirectoryOptions(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
+    create_node_directory(
+        home, NodeDirectoryOptions(**{**_to_field_dict(defaults), **changes}), fail_on_passphrase_prompt
+    )
+    return home
+
+
+def _to_field_dict(wanted: NodeDirectoryOptions) -> dict[str, Any]:
+    return {name: getattr(wanted, name) for name in NodeDirectoryOptions.__slots__}
+
+
+def create_signing_context(home: NodeDirectory) -> SigningContext:
+    return SigningContext(home, make_passphrase_reader(None))
+
+
+def read_node_card(home: NodeDirectory) -> Card:
+    return read_card(home.card)
+
+
+def draft_test_coalition(
+    homes: Sequence[NodeDirectory],
+    policy: Policy | None = None,
+    taxonomy: Taxonomy | None = None,
+    **options: Any,
+) -> CoalitionFile:
+    """A genesis, signed by its first member alone."""
+    identity = create_signing_context(homes[0]).load_organization_identity(None, None)
+    return draft_genesis(
+        "test coalition",
+        [read_node_card(home) for home in homes],
+        taxonomy or build_taxonomy_body(),
+        [NamedPolicy("main", policy or build_policy_body())],
+        identity,
+        DRAFTED,
+        **options,
+    )
+
+
+def sign_coalition_file(file: CoalitionFile, home: NodeDirectory, now: int | None = None) -> CoalitionFile:
+    identity = create_signing_context(home).load_organization_identity(None, file.coalition)
+    return sign_draft(file, identity, read_node_card(home), int(time.time()) if now is None else now)
+
+
+def join_coalition(file: CoalitionFile, home: NodeDirectory) -> None:
+    require_joinable(file, read_node_card(home), int(time.time()))
+    write_coalition_file(home.coalition, file)
+    write_file(home.roots, format_roots(file.build_roots()).encode(), mode=WORLD_READABLE)
+
+
+def create_coalition(
+    place: Path, members: Sequence[str] = FOUR_MEMBERS, **options: Any
+) -> dict[str, NodeDirectory]:
+    """The homes of a founded coalition."""
+    homes = {member: create_member(place, member) for member in members}
+    file = draft_test_coalition(list(homes.values()), **options)
+    for home in homes.values():
+        file = sign_coalition_file(file, home)
+    for home in homes.values():
+        join_coalition(file, home)
+    return homes
+
+
+class LocalTransport(MemoryTransport):
+    """A node's end of the in-memory network, which listens nowhere."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return ()
+
+
+@dataclass
+class InProcessNode:
+    """One node that runs."""
+
+    home: NodeDirectory
+    ready: NodeReadyInfo
+    stop: trio.Event
+    ended: trio.Event
+
+    def create_client(self, role: Any = "bridge") -> NodeClient:
+        return NodeClient.from_directory(self.home.path, role)
+
+    async def call_api(self, call: Callable[[NodeClient], T], role: Any = "bridge") -> T:
+        """Call the node's API as a program does, beside this thread."""
+        client = self.create_client(role)
+        return await trio.to_thread.run_sync(lambda: call(client))
+
+    async def wait_for_status(self, condition: Callable[[Any], bool], role: Any = "reader") -> Any:
+        """Ask how the node is until that is as expected."""
+        wait = PollTimer(DEADLINE_S)
+        while not condition(status := await self.call_api(lambda client: client.get_status(), role)):
+            await wait.pause_async(status)
+        return status
+
+    async def wait_for_members(self, members: int) -> Any:
+        """Wait until the node reaches so many members, and votes if it can. It reads their records first."""
+
+        def is_ready(status: Any) -> bool:
+            cannot_vote = members < status["quorum"] or status.get("log", {}).get("set_back")
+            return status["reachable"] == members and (status["votes"] or cannot_vote)
+
+        return await self.wait_for_status(is_ready)
+
+    async def shut_down(self) -> None:
+        self.stop.set()
+        await self.ended.wait()
+
+
+@dataclass
+class NodeGroup:
+    """Where houses run."""
+
+    nursery: trio.Nursery
+    network: MemoryNetwork = field(default_factory=lambda: MemoryNetwork(Random(1)))
+
+    async def start(self, home: NodeDirectory, **options: Any) -> InProcessNode:
+        """Run a node until it is stopped, or the street is left."""
+        house = read_node_directory(home)
+        stop, ended = trio.Event(), trio.Event()
+
+        def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
+            key = SigningKey.from_seed(house.transport_seed).public_key.value
+            return LocalTransport(self.network, key, handler)
+
+        async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
+            arguments: dict[str, Any] = {
+                "clock": BackdatedStartClock(),
+                "make_transport": create_transport,
+                "stop": stop,
+                **options,
+            }
+            try:
+                await run_node(house, ready=task_status.started, **arguments)
+            finally:
+                ended.set()
+
+        return InProcessNode(home, await self.nursery.start(run), stop, ended)
+
+
+@asynccontextmanager
+async def open_node_group() -> AsyncGenerator[NodeGroup]:
+    """Houses run inside of it, and are stopped at its end."""
+    async with trio.open_nursery() as nursery:
+        yield NodeGroup(nursery)
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def run_connected_nodes(
+    homes: dict[str, NodeDirectory], *members: str
+) -> AsyncGenerator[dict[str, InProcessNode]]:
+    """The nodes of some members, or of all, connected with each other and ready to vote."""
+    async with open_node_group() as group:
+        names = members or tuple(homes)
+        nodes = {member: await group.start(homes[member]) for member in names}
+        for node in nodes.values():
+            await node.wait_for_members(len(names))
+        yield nodes
+
+
+def disable_gossip(home: NodeDirectory) -> None:
+    """Set a node not to gossip, before it runs."""
+    config = read_config(home.config)
+    write_config(home.config, replace(config, gossip=False), replace=True)
+
+
+def build_clean_environment(**more: str) -> dict[str, str]:
+    """The environment of a program that a test starts: nothing of the own settings."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    return inherited | more

@@ -1,0 +1,58 @@
+"""What is said of versions that whole nodes have made, and what follows of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from asset_versions import materialize_version
+from comity.node.client.step_schemas import CodedReason, VerificationRequest
+from comity.node.core.heads import list_effective_heads
+from comity.node.intents.execution import verifications
+from comity.node.views import lineage as ancestry
+from comity.node.views.version_reports import list_version_reports
+from memory_coalition import INSTITUTE, NORTH, SOUTH, MemoryCoalition
+from virtual_time_nodes import VirtualTimeNode
+
+
+async def publish_verification(node: VirtualTimeNode, version: bytes, outcome: Any = "failed") -> Any:
+    request = VerificationRequest(version.hex(), outcome, checks=[CodedReason("row_count_wrong")])
+    return await node.service.call(lambda: verifications.record_verification(node.core, request))
+
+
+def get_head_id(node: VirtualTimeNode, asset: str) -> bytes | None:
+    heads = list_effective_heads(node.core, asset, "")
+    return heads[0].actuation if heads else None
+
+
+def get_version_state(node: VirtualTimeNode, version: bytes) -> Any:
+    return list_version_reports(node.core, version)["state"]
+
+
+def list_taint_marks(node: VirtualTimeNode, version: bytes) -> list[Any]:
+    (row, *_) = ancestry.build_lineage(node.core, version)["actuations"]
+    taint_marks: list[Any] = row["marks"]
+    return taint_marks
+
+
+def has_received_invalidation(node: VirtualTimeNode, version: bytes) -> bool:
+    """Whether a node has heard that a version was taken back."""
+    materializations = node.core.record_set.state.list_by_kind("actuation")
+    return any(version in record.header.subject for record in materializations)
+
+
+def list_adverse_record_ids(node: VirtualTimeNode) -> frozenset[bytes]:
+    return frozenset(record.id for record in node.core.record_set.state if record.is_adverse())
+
+
+A, B, C = f"{NORTH}/plain/a", f"{INSTITUTE}/plain/b", f"{SOUTH}/plain/c"
+
+
+async def materialize_chain(
+    nodes: dict[str, VirtualTimeNode], world: MemoryCoalition
+) -> tuple[bytes, bytes, bytes, bytes]:
+    """North's a, twice; the institute's b from the second, and Clinic South's c from that."""
+    first = await materialize_version(nodes[NORTH], world, "plain/a")
+    second = await materialize_version(nodes[NORTH], world, "plain/a", run="2")
+    b = await materialize_version(nodes[INSTITUTE], world, "plain/b", A)
+    c = await materialize_version(nodes[SOUTH], world, "plain/c", B)
+    return first, second, b, c

@@ -1,0 +1,85 @@
+"""Longer stories in the world, told once and used by several tests."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.roots import Roots
+from comity.protocol.bodies.execution import Crossing
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.serialization.envelope import SignedRecord
+from memory_coalition import FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, YEAR, MemoryCoalition
+
+COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
+
+
+def obtain_permit(world: MemoryCoalition, intent: SignedRecord, *offered: SignedRecord) -> SignedRecord:
+    tracked = world.decide(intent, offered)
+    assert tracked.status == "permitted", (tracked.causes, tracked.needs)
+    record: SignedRecord = tracked.permit.record
+    return record
+
+
+def copy_execution_records(world: MemoryCoalition, source: str, target: str) -> None:
+    """What a consumer pulls: all execution records that the source holds."""
+    source_records, holdings = world[source].holdings, world[target].holdings
+    records = [source_records.get(i) for i in tuple(source_records._execution)]
+    holdings.admit([r.record for r in records if r is not None])
+
+
+def materialize_released_asset(world: MemoryCoalition, name: str, run: str = "run-1") -> SignedRecord:
+    """A promoted actuation of `released`, made by a clinic from its patients."""
+    clinic = world[name]
+    patients = clinic.record_materialization(obtain_permit(world, clinic.intent("patients", run=run)))
+    intent = clinic.intent(
+        "released", inputs=(patients.id,), columns=COLUMNS, purpose="survival_study", run=run
+    )
+    return clinic.record_materialization(obtain_permit(world, intent))
+
+
+def build_genesis_roots(world: MemoryCoalition) -> Roots:
+    """Roots that pin the genesis."""
+    return Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="test", made=START)
+
+
+@dataclass
+class PooledScenario:
+    """Two clinics release, the institute pools: the story of most bundles."""
+
+    world: MemoryCoalition
+    target: SignedRecord
+    refused: Any
+
+    @classmethod
+    def build(cls) -> PooledScenario:
+        world = MemoryCoalition(FOUR_MEMBERS)
+        institute = world[INSTITUTE]
+        inputs = []
+        for name in (NORTH, SOUTH):
+            inputs.append(materialize_released_asset(world, name).id)
+            copy_execution_records(world, name, INSTITUTE)
+        world.distribute_records(world[SOUTH].owner_policy(released=("standing", START + YEAR)))
+        intent = institute.intent("plain/pool", inputs=tuple(inputs))
+        target = institute.record_materialization(obtain_permit(world, intent, institute.evidence(intent)))
+        refused = world.decide(institute.intent("forbidden/x", inputs=tuple(inputs), run="run-2"))
+        return cls(world, target, refused)
+
+    def export_lineage_bundle(self) -> Bundle:
+        return export_bundle((self.target.id,), self.world[INSTITUTE].holdings)
+
+    def export_refusal_bundle(self) -> Bundle:
+        return export_bundle((self.refused.refusal.id,), self.world[INSTITUTE].holdings)
+
+    def roots(self) -> Roots:
+        return build_genesis_roots(self.world)
+
+
+def build_crossing_input(
+    *owners: str, asset: str | None = None, marked: bool = False, **state: Any
+) -> Crossing:
+    """Data of some owners, as they cross from another coalition."""
+    fields = {"tier": 0, "realm": "production", "purpose": "care", "weight": 0, **state}
+    return Crossing(bytes(32), GovernanceState(owners=tuple(sorted(owners)), **fields), asset, marked)

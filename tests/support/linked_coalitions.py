@@ -1,0 +1,157 @@
+"""Coalitions that recognise each other, in the world of `world`: the product's machines, and no network."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from comity.attestation.evaluation.lineage import VerifiedInput
+from comity.attestation.evaluation.recognition import translate_state
+from comity.attestation.state_machines.supporting_records import collect_verification_records
+from comity.attestation.state_machines.voucher_planning import PendingVoucher, VoucherPlanner
+from comity.attestation.state_machines.voucher_signing import (
+    build_vouched_state,
+    find_reason_to_decline,
+    sign_voucher_statement,
+)
+from comity.protocol.bodies.execution import (
+    Crossing,
+    MaterializationRecord,
+    OutputPartition,
+    PartitionGroup,
+    VouchedState,
+)
+from comity.protocol.bodies.governance import AssetRule, Recognition
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, compute_origin_digest
+from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from memory_coalition import RULES, START, MemoryCoalition, MemoryOrganization, build_policy_body
+
+VOUCHED_RULE = """
+@id("admitted") @mode("defer") @reason("not_admitted") @needs("voucher")
+forbid(principal, action == Action::"materialize", resource in DataClass::"shared") unless { context.input_vouched };
+"""
+CLASSES = {
+    "released": "shared",
+    "shared": "shared",
+    "plain": "plain",
+    "health": "health",
+    "quasi_identifier": "identifying",
+}
+
+
+def build_recognition(region: MemoryCoalition, name: str = "region", **changes: Any) -> Recognition:
+    genesis = region.genesis.id
+    fields = {"epoch_number": 0, "epoch": genesis, "made": START, "tier": 1, "classes": CLASSES, **changes}
+    return Recognition(coalition=genesis, name=name, **fields)
+
+
+def create_upper_coalition(
+    members: Sequence[str], *recognised: Recognition, rules: str = VOUCHED_RULE, **more: Any
+) -> MemoryCoalition:
+    """A coalition in which `*/shared/**` is made only from what these coalitions vouch for."""
+    assets = (AssetRule("*/shared/**", "shared"), *build_policy_body().assets)
+    policy = build_policy_body(RULES + rules, assets=assets, recognises=recognised, critical=("recognises",))
+    return MemoryCoalition(members, policy, edition=Edition.FOURTH, **more)
+
+
+def respond_to_voucher_request(
+    member: MemoryOrganization, request: VoucherRequestFrame, now: int
+) -> PeerResponse:
+    """What a member's node answers a carrier."""
+    member.holdings.admit(map(decode_record, request.records))
+    count = sum(len(crossing.versions) for crossing in request.crossings)
+    reply = find_reason_to_decline(
+        member.holdings, request.statement, request.crossings, now
+    ) or sign_voucher_statement(member.node, request.statement, count, now)
+    return (
+        reply
+        if isinstance(reply, DeclineFrame)
+        else RecordsFrame((reply.to_bytes(), member.certificate.to_bytes()))
+    )
+
+
+@dataclass
+class CarrierMember:
+    """A member of two coalitions."""
+
+    lower: MemoryCoalition
+    upper: MemoryCoalition
+    name: str
+
+    @property
+    def carrier(self) -> VoucherPlanner:
+        above = self.upper[self.name]
+        return VoucherPlanner(self.lower[self.name].holdings, above.holdings, above.node)
+
+    def build_crossing(
+        self, *versions: SignedRecord, asset: str = "shared/regional"
+    ) -> tuple[Crossing, VoucherCandidate]:
+        """Versions that are alike, as they cross into an asset of the carrier."""
+        holdings, upper_record_set = self.lower[self.name].holdings, self.upper[self.name].holdings
+        for version in versions:
+            holdings.admit(
+                collect_verification_records(self.lower[version.header.member].holdings, version.id)
+            )
+        materialization = holdings.get(versions[0].id, MaterializationRecord)
+        state = build_vouched_state(
+            holdings,
+            holdings.get_governance(),
+            VerifiedInput(materialization, materialization.header.governance),
+        )
+        ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
+        translated_state = translate_state(
+            state,
+            upper_record_set.get_governance().get_active_recognitions(START)[lower],
+            upper_record_set.epoch.members,
+        )
+        crossing = Crossing(
+            compute_origin_digest(self.upper.genesis.id, ids),
+            translated_state,
+            vouched=VouchedState(lower, state),
+        )
+        return crossing, VoucherCandidate(ids, state, f"{self.name}/{asset}", "care")
+
+    def intent(self, *crossings: Crossing, asset: str = "shared/regional", **changes: Any) -> SignedRecord:
+        columns = changes.pop("columns", ())
+        group = PartitionGroup(
+            f"{self.name}/{asset}", (OutputPartition(generation=1),), columns, crossings=crossings
+        )
+        return self.upper[self.name].intent(groups=(group,), **changes)
+
+    def consent_to_transfer(
+        self, *owners: str, to: MemoryCoalition | None = None, asset: str = "*/shared/**"
+    ) -> list[SignedRecord]:
+        """Owners let their data cross: into the upper coalition, or into another."""
+        target = (to or self.upper).genesis.id
+        transitions = [self.lower[each].transition(asset, "cross", to=target) for each in owners]
+        self.lower.distribute_records(*transitions)
+        return transitions
+
+    def collect_signatures(
+        self, collection: PendingVoucher, now: int = START, down: Iterable[str] = ()
+    ) -> PendingVoucher:
+        for member in sorted(self.lower.members.keys() - set(down)):
+            request = collection.request
+            while request is not None and not collection.is_complete:
+                request = collection.handle_response(
+                    member, respond_to_voucher_request(self.lower[member], request, now)
+                )
+        return collection
+
+    def run_carrier_round(
+        self, *crossings: VoucherCandidate, now: int = START, down: Iterable[str] = ()
+    ) -> list[SignedRecord]:
+        """One round of the carrier. Every member above gets what it publishes. Returns the new vouchers."""
+        carrier, vouchers = self.carrier, []
+        inspected = carrier.check_crossings(crossings, now)
+        self.upper.distribute_records(
+            *carrier.list_unpublished_epochs(now), *carrier.build_voucher_revocations(inspected, now)
+        )
+        for collection in carrier.plan_vouchers(inspected, now):
+            if self.collect_signatures(collection, now, down).is_complete:
+                self.upper.distribute_records(*(records := carrier.assemble_voucher(collection, now)))
+                vouchers.append(records[-1])
+        return vouchers

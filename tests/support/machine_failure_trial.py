@@ -1,0 +1,373 @@
+"""A program that kills a node during decisions, discards its unsynced writes, and starts it at another address.
+
+    unshare --mount python machine_failure_trial.py FOLDER SEED DEATHS
+
+The node directory lies on ext4, in an image on a loop device. A copy of the image has only what the file system has
+written to the device, like the replica of a volume. The next process gets that copy. All mounts end with the program.
+
+The node is a process with libp2p, forked from one that has imported everything. Three partners run in this process.
+The program fails if a promise is broken, and writes its counts to `FOLDER/counts.json`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import multiprocessing
+import os
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import sys
+import traceback
+import uuid
+from collections import Counter
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count, takewhile
+from multiprocessing.connection import Connection
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import trio
+
+import comity.gossip.libp2p_transport
+import comity.node.api.app  # noqa: F401  # each forked process would import these again
+from api_calls import build_step_request, publish_automation_credential
+from comity.node.client import MaterializationRequest, NodeError, StartRequest
+from comity.node.coalition.cards import write_card
+from comity.node.node_dir import worker_tokens
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeReadyInfo, read_node_directory, run_node
+from comity.node.store.agent_requests import AgentRequest, AgentRequestStore
+from comity.node.store.queries import Store
+from comity.node.telemetry.log_lines import configure_log
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
+from command_line import run_comity as command
+from in_process_nodes import (
+    BackdatedStartClock,
+    InProcessNode,
+    create_member,
+    draft_test_coalition,
+    join_coalition,
+    read_node_card,
+    sign_coalition_file,
+)
+from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH
+from ports import find_free_ports
+from waiting import PollTimer
+
+IMAGE_BYTES = 256 << 20
+"""The image is sparse."""
+TIMEOUT_S = 90.0
+KILL_DELAY_MAX_S = 0.12
+"""The kill comes so soon after the first step of a life: within one of the next few decisions."""
+RERUN_INTERVAL = 20
+"""Lives after which the interrupted runs are repeated. That takes seconds, and intents expire after 50 starts."""
+NEW_MOUNTS, NEW_HOST_NAME, BIND = 0x20000, 0x4000000, 0x1000
+UNIQUE_FIELDS_BY_KIND = {
+    "ask": ("intent", "t"),
+    "vote": ("intent", "t"),
+    "start": ("permit", "asset", "attempt"),
+    "actuation": ("asset", "generation"),
+}
+"""The fields for which a member may sign only one record of a kind."""
+
+
+class Volume:
+    """A file system that loses its unsynced writes when it moves."""
+
+    def __init__(self, place: Path) -> None:
+        self.path, self._image, self._replica = place / "volume", place / "image", place / "replica"
+        self.path.mkdir()
+        with self._image.open("wb") as image:
+            image.truncate(IMAGE_BYTES)
+        subprocess.run(["mkfs.ext4", "-q", "-b", "4096", "-J", "size=4", self._image], check=True)
+        self._mount()
+
+    def _mount(self) -> None:
+        # With these options, ext4 writes nothing early: neither on its timer, nor for a rename.
+        options = "loop,commit=3600,noauto_da_alloc,noinit_itable"
+        subprocess.run(["mount", "-t", "ext4", "-o", options, self._image, self.path], check=True)
+
+    def simulate_power_loss(self) -> None:
+        """Keep only what the device has now."""
+        subprocess.run(["cp", "--sparse=always", self._image, self._replica], check=True)
+
+    def mount_replica(self) -> None:
+        """Mount what the device had when it lost power."""
+        subprocess.run(["umount", "--lazy", self.path], check=True)
+        self._replica.replace(self._image)
+        self._mount()
+
+
+def check_sync_durability(volume: Volume, home: NodeDirectory) -> None:
+    """A write, a rename and a commit are lost without a sync. A revoked token and an agent's call are not lost."""
+    before, after, data = (volume.path / name for name in ("before", "after", "data"))
+    data.write_text("synced")
+    before.touch()
+    worker_tokens.issue_worker_token(home, "etl", ("*/**",), "production", 1, 2)
+    with (
+        closing(AgentRequestStore(home.agent_requests, 1)) as calls,
+        closing(sqlite3.connect(volume.path / "table", isolation_level=None)) as table,
+    ):
+        table.executescript("PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; CREATE TABLE t (n)")
+        calls.save(AgentRequest("first", 1, "agent", "", "query", {}))
+        subprocess.run(["sync", "--file-system", volume.path], check=True)
+        calls.save(AgentRequest("second", 1, "agent", "", "query", {}))
+        worker_tokens.revoke_worker_token(home, "etl")
+        table.execute("INSERT INTO t VALUES (1)")
+        before.rename(after)
+        with data.open("r+") as file:
+            file.write("cached")
+        volume.simulate_power_loss()
+    volume.mount_replica()
+    with closing(sqlite3.connect(volume.path / "table")) as table:
+        assert not table.execute("SELECT n FROM t").fetchall()
+    assert (data.read_text(), before.exists(), after.exists()) == ("synced", True, False)
+    assert not worker_tokens.list_tokens(home), "a revoked token is back"
+    with closing(sqlite3.connect(home.agent_requests)) as table:
+        assert table.execute("SELECT count(*) FROM requests").fetchone() == (2,), (
+            "an agent's call is forgotten"
+        )
+
+
+def run_node_on_new_machine(home: NodeDirectory, number: int, pipe: Connection) -> None:
+    """Run the node under another host name. Every second machine also has another boot id.
+
+    The clock says that the process began a minute ago. So the margin after a start protects nothing, as on a machine
+    whose clock is behind.
+    """
+    libc, boot = ctypes.CDLL(None), home.path.parents[1] / "boot"
+    assert libc.unshare(NEW_MOUNTS | NEW_HOST_NAME) == 0
+    socket.sethostname(f"machine-{number}")
+    boot.write_text(str(uuid.UUID(int=number // 2)))
+    assert libc.mount(bytes(boot), b"/proc/sys/kernel/random/boot_id", None, BIND, None) == 0
+    configure_log("info", boot.with_name("log").open("a", encoding="utf-8"))
+    contents = read_node_directory(home)
+    trio.run(partial(run_node, contents, ready=pipe.send, clock=BackdatedStartClock()))
+
+
+def serve_fork_requests(pipe: Connection) -> None:
+    """Fork a node for each request, and kill it at the next one."""
+    for number in count():
+        home = pipe.recv()
+        if not (child := os.fork()):
+            try:
+                run_node_on_new_machine(home, number, pipe)
+            finally:
+                traceback.print_exc()
+                os._exit(1)
+        try:
+            pipe.recv()
+        finally:
+            os.kill(child, signal.SIGKILL)
+        pipe.send(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+def read_member_record_kinds(store: Path) -> dict[bytes, str]:
+    """The records of the dying member in a store, each with its kind."""
+    with closing(sqlite3.connect(f"file:{store}?mode=ro", uri=True)) as reader:
+        return dict(reader.execute("SELECT id, kind FROM records WHERE member = ?", (NORTH,)))
+
+
+@dataclass
+class FailureTrial:
+    """The lives of one node.
+
+    Attributes:
+        told: the records that the node has named to a pipeline.
+        interrupted: the life and the number of each run that a kill has interrupted.
+    """
+
+    volume: Volume
+    home: NodeDirectory
+    partners: dict[str, InProcessNode]
+    pipe: Connection
+    random: Random
+    told: set[bytes] = field(default_factory=set)
+    interrupted: list[tuple[int, int]] = field(default_factory=list)
+
+    async def start(self, number: int) -> InProcessNode:
+        """Start the node at an address that it has never had."""
+        address = f"/ip4/127.0.{1 + number // 250}.{1 + number % 250}/tcp/{find_free_ports(1)[0]}"
+        write_config(self.home.config, replace(read_config(self.home.config), listen=address), replace=True)
+        write_card(self.home.card, replace(read_node_card(self.home), addresses=(address,)))
+        self.pipe.send(self.home)
+        await trio.lowlevel.wait_readable(self.pipe.fileno())
+        house = InProcessNode(self.home, self.pipe.recv(), trio.Event(), trio.Event())
+        await house.wait_for_status(lambda status: status["votes"] or status["log"]["set_back"])
+        return house
+
+    def kill(self) -> None:
+        self.pipe.send("kill")
+        assert self.pipe.recv() == -signal.SIGKILL, "the node had ended by itself"
+        self.volume.simulate_power_loss()
+
+    def run_step(self, house: InProcessNode, life: int, run: int) -> None:
+        """Run a step as an orchestrator does. Every third one is refused."""
+        client, is_refused = house.create_client(), run % 3 == 2
+        acknowledged = self.told if house.home == self.home else set()
+        asset = f"{'forbidden' if is_refused else 'plain'}/a{life}"
+        response = client.submit_step(build_step_request(asset, run=f"run-{life}-{run}", wait_s=60.0))
+        assert response.outcome == ("refuse" if is_refused else "execute"), response
+        acknowledged.add(bytes.fromhex(response.intent))
+        for output in response.outputs:
+            started = client.start_output(StartRequest(response.intent, output.asset)).start
+            acknowledged.add(bytes.fromhex(started))
+            digest = sha256(started.encode()).hex()
+            done = client.record_materialization(
+                MaterializationRequest(response.intent, started, output.asset, digest, 1, "text/csv")
+            )
+            acknowledged.add(bytes.fromhex(done.actuation))
+
+    async def run_steps_until_killed(self, house: InProcessNode, life: int) -> None:
+        """The node and a partner run steps. So the node is killed as a requester and as a voter."""
+        killed, worked = trio.Event(), trio.Event()
+
+        async def run_steps(at: InProcessNode) -> None:
+            for run in takewhile(lambda _: not killed.is_set(), count()):
+                try:
+                    await trio.to_thread.run_sync(self.run_step, at, life, run)
+                except NodeError:
+                    if at is not house or not killed.is_set():
+                        raise
+                    self.interrupted.append((life, run))
+                if at is house:
+                    worked.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_steps, house)
+            nursery.start_soon(run_steps, self.partners[SOUTH])
+            await worked.wait()
+            with trio.move_on_after(self.random.uniform(0.0, KILL_DELAY_MAX_S)):
+                await trio.sleep_forever()
+            killed.set()
+            self.kill()
+
+    async def rerun_interrupted_steps(self, house: InProcessNode) -> None:
+        for life, run in self.interrupted[-RERUN_INTERVAL:]:
+            await trio.to_thread.run_sync(self.run_step, house, life, run)
+
+    def check_nothing_lost(self) -> dict[bytes, str]:
+        """Look at a copy of the store, before the node recovers it or partners bring records back."""
+        copy = self.volume.path.with_name("copy")
+        shutil.rmtree(copy, ignore_errors=True)
+        copy.mkdir()
+        for suffix in ("", "-wal"):
+            shutil.copy(f"{self.home.store}{suffix}", copy)
+        stored = read_member_record_kinds(copy / self.home.store.name)
+        sent = {
+            i: kind
+            for each in self.partners.values()
+            for i, kind in read_member_record_kinds(each.home.store).items()
+        }
+        lost = [kind for i, kind in sent.items() if i not in stored]
+        assert not lost, f"partners hold records that the node has lost: {lost}"
+        assert self.told <= stored.keys(), "a pipeline was told of a record that the node has lost"
+        return sent
+
+    async def check_final_state(self, house: InProcessNode) -> None:
+        """All partners find the node, nobody accuses it, and its log is whole."""
+        # The board has no address, so the node cannot dial it.
+        await house.wait_for_members(4)
+        wait = PollTimer(TIMEOUT_S)
+        for node in self.partners.values():
+            while house.ready.addresses[0] not in str(
+                await node.call_api(lambda it: it.get_coalition(), "reader")
+            ):
+                await wait.pause_async("a partner has not learned the new address")
+        report = self.volume.path.with_name("report")
+        audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
+        summary = (await trio.to_thread.run_sync(audit)).json
+        # The report also names the partner's intents from the times when the node was down.
+        offline = "may have been offline at the time."
+        assert all(each.endswith(offline) for each in summary["missing"]), summary["missing"]
+        assert not summary["log"]["exceptions"], summary["log"]
+        for node in (house, *self.partners.values()):
+            status = await node.call_api(lambda client: client.get_status(), "reader")
+            assert not status["log"]["set_back"]
+            assert not [member for member in status["members"] if member["misbehaviour"]["count"]]
+
+
+def check_no_conflicting_records(homes: list[NodeDirectory]) -> None:
+    ids_by_slot: dict[tuple[Any, ...], bytes] = {}
+    for home in homes:
+        record_ids = [
+            i for i, kind in read_member_record_kinds(home.store).items() if kind in UNIQUE_FIELDS_BY_KIND
+        ]
+        with closing(Store(home.store)) as store:
+            for record in store.get(record_ids):
+                kind, body = record.header.kind, decode_body(record)
+                slot = (kind, *(getattr(body, name) for name in UNIQUE_FIELDS_BY_KIND[kind]))
+                assert ids_by_slot.setdefault(slot, record.id) == record.id, f"two records for {slot}"
+
+
+async def run_partner(home: NodeDirectory, *, task_status: trio.TaskStatus[InProcessNode]) -> None:
+    def report_ready(readiness: NodeReadyInfo) -> None:
+        task_status.started(InProcessNode(home, readiness, stop, trio.Event()))
+
+    stop = trio.Event()
+    await run_node(read_node_directory(home), ready=report_ready, clock=BackdatedStartClock(), stop=stop)
+
+
+async def run_trial(place: Path, seed: int, deaths: int, pipe: Connection) -> Counter[str]:
+    volume = Volume(place)
+    ports = dict(zip((NORTH, SOUTH, INSTITUTE, BOARD), (*find_free_ports(3), 0), strict=True))
+    homes = {
+        name: create_member(volume.path if name == NORTH else place, name, listen=f"127.0.0.1:{port}")
+        for name, port in ports.items()
+    }
+    file = draft_test_coalition(list(homes.values()))
+    for home in homes.values():
+        file = sign_coalition_file(file, home)
+    for home in homes.values():
+        join_coalition(file, home)
+    check_sync_durability(volume, homes[NORTH])
+    async with trio.open_nursery() as nursery:
+        partners = {name: await nursery.start(run_partner, homes[name]) for name in (SOUTH, INSTITUTE, BOARD)}
+        for partner in partners.values():
+            await partner.until(lambda status: status["votes"] and status["reachable"] == 3)
+        await publish_automation_credential(partners[SOUTH])
+        trial = FailureTrial(volume, homes[NORTH], partners, pipe, Random(seed))
+        for number in range(deaths + 1):
+            with trio.fail_after(TIMEOUT_S):
+                house = await trial.start(number)
+                if not number:
+                    await publish_automation_credential(house)
+                if number % RERUN_INTERVAL == 0 or number == deaths:
+                    await trial.rerun_interrupted_steps(house)
+                if number < deaths:
+                    await trial.run_steps_until_killed(house, number)
+                else:
+                    await trial.check_final_state(house)
+                    trial.kill()
+                volume.mount_replica()
+                sent = trial.check_nothing_lost()
+        for partner in partners.values():
+            partner.stop.set()
+    check_no_conflicting_records(list(homes.values()))
+    return Counter(sent.values()) + Counter(interrupted=len(trial.interrupted))
+
+
+def main() -> None:
+    place, seed, deaths = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    ours, theirs = multiprocessing.Pipe()
+    if not os.fork():
+        ours.close()
+        with suppress(EOFError):
+            serve_fork_requests(theirs)
+        os._exit(0)
+    theirs.close()
+    configure_log("warning", sys.stderr)
+    (place / "counts.json").write_text(json.dumps(trio.run(run_trial, place, seed, deaths, ours)))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,57 @@
+"""A PostgreSQL server of a test's own: on a Unix socket in a temporary folder, gone when the context ends."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+PG_CTL_TIMEOUT_S = 60.0
+
+
+def find_pg_ctl() -> str | None:
+    """The path of `pg_ctl`. Debian keeps the server's programs out of the path."""
+    if configured := os.environ.get("COMITY_PG_CTL"):
+        return configured
+    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    return str(debian[-1]) if debian else shutil.which("pg_ctl")
+
+
+@contextmanager
+def run_postgresql(zone: str, settings: str = "") -> Generator[str]:
+    """A server in a time zone. Gives the URL of its database."""
+    control = find_pg_ctl()
+    if control is None:
+        from system_tools import skip_or_fail_in_ci
+
+        skip_or_fail_in_ci("no pg_ctl is on this machine: apt-get install postgresql")
+    with tempfile.TemporaryDirectory(prefix="pg-") as folder:
+        # The server does not run as root.
+        run_as: dict[str, Any] = {"user": "nobody", "extra_groups": []} if os.getuid() == 0 else {}
+        if run_as:
+            shutil.chown(folder, "nobody")
+
+        def run_pg_ctl(*words: str) -> None:
+            subprocess.run(
+                [control, *words, "--pgdata", f"{folder}/data", "--silent"],
+                **run_as,
+                cwd=folder,
+                env={"PATH": os.environ["PATH"], "LC_ALL": "C"},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                timeout=PG_CTL_TIMEOUT_S,
+                check=True,
+            )
+
+        run_pg_ctl("init", "-o", "--username=comity --auth=trust --no-sync --encoding=UTF8")
+        options = f"-k {folder} -c listen_addresses= -c fsync=off -c timezone={zone} {settings}"
+        run_pg_ctl("start", "--wait", "--log", f"{folder}/log", "-o", options)
+        try:
+            yield f"postgresql+psycopg2://comity@/postgres?host={folder}"
+        finally:
+            run_pg_ctl("stop", "--mode", "immediate")

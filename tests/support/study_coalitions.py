@@ -1,0 +1,423 @@
+"""Organizations in several coalitions: founded by the commands, and run as whole nodes beside the test's thread.
+
+Each coalition has a network in memory. `OrganizationProcess` in `organizations` has real processes and libp2p.
+"""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.engine_ids import compute_engine_id, compute_vectors_digest
+from comity.gossip.transport import RequestHandler
+from comity.node.client import (
+    InputSpec,
+    MaterializationRequest,
+    NodeClient,
+    OutputSpec,
+    ReadRequest,
+    StartRequest,
+    StepRequest,
+    StepResponse,
+)
+from comity.node.coalition import epoch_signing
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import NodeDirectoryContents, read_node_directory, run_node
+from comity.node.store.snapshot import read_records_of_kind
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import KINDS
+from command_line import run_comity
+from in_process_nodes import DEADLINE_S, BackdatedStartClock, LocalTransport, create_short_temp_dir
+from memory_network import MemoryNetwork
+from node_directory_inventory import find_items_without_retention_rule
+from organizations import CONTEXT, DIGEST
+from waiting import PollTimer, submit_for_votes
+
+BASE = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+"""
+TAXONOMY = """
+[[classes]]
+name = "data-steward"
+weight = 600000
+
+[[classes]]
+name = "officer"
+weight = 800000
+"""
+_RUNS = itertools.count(1)
+
+
+def build_policy_toml(assets: Mapping[str, str], purposes: Sequence[str] = ("study",), more: str = "") -> str:
+    """The text of a policy. `assets` maps patterns to a data class, which further lines of the entry may follow."""
+    entries = [(pattern, *entry.partition("\n")[::2]) for pattern, entry in assets.items()]
+    asset_blocks = "".join(
+        f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries
+    )
+    purpose_blocks = "".join(f'[[purposes]]\nname = "{name}"\n' for name in purposes)
+    return f'rules = "policy.cedar"\n{asset_blocks}{purpose_blocks}{more}'
+
+
+def wait_until_truthy(look: Callable[[], Any]) -> Any:
+    """Look until something true is seen."""
+    wait = PollTimer(DEADLINE_S)
+    while not (result := look()):
+        wait.pause()
+    return result
+
+
+class _Transport(LocalTransport):
+    def __init__(
+        self, networks: Mapping[bytes, MemoryNetwork], coalition: bytes, key: bytes, handler: RequestHandler
+    ) -> None:
+        super().__init__(networks[coalition], key, handler)
+        self._networks = networks
+
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> _Transport:
+        return _Transport(self._networks, coalition, self.key, handler)
+
+
+@dataclass
+class StudyMember:
+    """One organization, with the client of its bridge."""
+
+    name: str
+    home: Path
+    stop: Callable[[], None] | None = None
+
+    @property
+    def bridge(self) -> NodeClient:
+        return NodeClient.from_directory(self.home)
+
+    def reader(self, coalition: str = "") -> NodeClient:
+        return NodeClient.from_directory(self.home, "operator").with_coalition(coalition)
+
+    def comity(self, *words: object, status: int = 0) -> Any:
+        return run_comity(*words, "--home", self.home, "--json", status=status).json
+
+    def run_for_output(self, *words: object, status: int = 0) -> str:
+        result = run_comity(*words, "--home", self.home, status=status)
+        return result.output + result.errors
+
+    def build_step_request(
+        self, outputs: str | Sequence[OutputSpec], *inputs: str, **changes: Any
+    ) -> StepRequest:
+        output_specs = [OutputSpec(outputs)] if isinstance(outputs, str) else list(outputs)
+        input_specs = [InputSpec(*name.split("@")) for name in inputs]
+        request = StepRequest(
+            "dagster",
+            f"run-{next(_RUNS)}",
+            output_specs[0].asset,
+            "job",
+            DIGEST,
+            output_specs,
+            input_specs,
+            purpose="study",
+        )
+        return replace(request, **{"context": CONTEXT, "wait_s": 10.0, **changes})
+
+    def step(self, outputs: str | Sequence[OutputSpec], *inputs: str, **changes: Any) -> StepResponse:
+        return submit_for_votes(self.bridge, self.build_step_request(outputs, *inputs, **changes))
+
+    def record_outputs(self, answer: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
+        """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""
+        assert answer.outcome in ("execute", "restrict"), answer
+        responses = {}
+        for output in answer.outputs:
+            started = self.bridge.start_output(
+                StartRequest(answer.intent, output.asset, output.partition, copies=True)
+            )
+            digest, size = sha256(content).hex(), len(content)
+            request = MaterializationRequest(
+                answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
+            )
+            responses[output.asset.partition("/")[2]] = self.bridge.record_materialization(
+                replace(request, columns=output.columns, salted=output.asset in answer.salted)
+            )
+        return responses
+
+    def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
+        output = OutputSpec(asset, columns=None if columns is None else list(columns), reversible=True)
+        return self.record_outputs(self.step([output], *inputs, **changes))[asset]
+
+    def read(self, asset: str, intent: str = "", content: bytes = b"rows") -> Any:
+        return self.bridge.verify_input(ReadRequest(intent, asset, sha256(content).hex(), len(content)))
+
+    def get_latest_version(self, asset: str, coalition: str = "") -> Any:
+        """The newest version of an asset, as its lineage shows it."""
+        return self.reader(coalition).get_lineage(asset)["actuations"][0]
+
+    def list_records(self, coalition: str, *kinds: str) -> list[Any]:
+        """The records in the store of one coalition."""
+        (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
+        home = next(
+            each for each in NodeDirectory(self.home).list_coalitions() if str(each.coalition) == row["file"]
+        )
+        coalition_id = bytes.fromhex(row["coalition"])
+        members = row["members"]
+        return [
+            record
+            for kind in kinds or KINDS
+            for member in members
+            for record in read_records_of_kind(home.store, kind, coalition=coalition_id, member=member)
+        ]
+
+
+class StudyHarness:
+    """The organizations of a test, and their coalitions."""
+
+    def __init__(self, place: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
+        self.place, self._nursery, self._token = place, nursery, token
+        self.lines: list[Any] = []
+        self._networks: defaultdict[bytes, MemoryNetwork] = defaultdict(lambda: MemoryNetwork(Random(1)))
+
+    def network(self, coalition: bytes) -> MemoryNetwork:
+        return self._networks[coalition]
+
+    def member(self, name: str) -> StudyMember:
+        member = StudyMember(name, self.place / name.partition(".")[0])
+        run_comity(
+            "node", "init", "--member", name, "--listen", "127.0.0.1:0", "--purpose", "study", member.home
+        )
+        return member
+
+    def write_policy_files(self, name: str, text: str, rules: str = "") -> Path:
+        site = self.place / f"site-{name}-{next(_RUNS)}"
+        site.mkdir()
+        for file, content in (
+            ("taxonomy.toml", TAXONOMY),
+            ("policy.toml", text),
+            ("policy.cedar", BASE + rules),
+        ):
+            (site / file).write_text(content)
+        return site
+
+    def create_coalition(
+        self, name: str, members: Sequence[StudyMember], text: str, rules: str = "", *more: str
+    ) -> str:
+        """Found a coalition, start the nodes that do not run, and give each a credential. Returns the id."""
+        site = self.write_policy_files(name, text, rules)
+        cards = [word for each in members for word in ("--card", each.home / "card.toml")]
+        files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+        members[0].comity("coalition", "new", "--name", name, *cards, *files, "--out", site / "c.toml", *more)
+        return self.join(site / "c.toml", members)
+
+    def join(self, file: Path, members: Sequence[StudyMember]) -> str:
+        for member in members[1:]:
+            member.comity("coalition", "sign", file)
+        for member in members:
+            coalition = member.comity("coalition", "join", file)["coalition"]
+            if member.stop is None:
+                self.start(member)
+            automation = ("--kind", "automation", "--node-key", "--subject", "automation/dagster")
+            member.comity(
+                "credential", "issue", *automation, "--class", "data-steward", "--coalition", coalition
+            )
+        for member in members:
+            self.wait_until_connected(member, coalition)
+        return coalition
+
+    def wait_until_connected(self, member: StudyMember, coalition: str) -> None:
+        def is_ready() -> bool:
+            status = member.reader(coalition).get_status()
+            return status["votes"] and status["reachable"] == len(status["members"])
+
+        wait_until_truthy(is_ready)
+
+    def change_policy(
+        self, coalition: str, members: Sequence[StudyMember], text: str, rules: str = ""
+    ) -> None:
+        """Bring another policy into force."""
+        site = self.write_policy_files(coalition, text, rules)
+        file = site / "next.toml"
+        members[0].comity("policy", "publish", site / "policy.toml", "--out", file, "--coalition", coalition)
+        for member in members[1:]:
+            member.comity("coalition", "sign", file)
+        for member in members:
+            member.comity("coalition", "join", file)
+
+    def start(self, member: StudyMember) -> None:
+        stop, ended = trio.Event(), trio.Event()
+
+        def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
+            key = SigningKey.from_seed(house.transport_seed).public_key.value
+            return _Transport(self._networks, house.file.coalition, key, handler)
+
+        async def run(*, task_status: trio.TaskStatus[Any]) -> None:
+            try:
+                options = {"clock": BackdatedStartClock(), "make_transport": create_transport, "stop": stop}
+                await run_node(
+                    read_node_directory(NodeDirectory(member.home)), ready=task_status.started, **options
+                )
+            finally:
+                ended.set()
+
+        async def stop_node() -> None:
+            stop.set()
+            await ended.wait()
+            member.stop = None
+
+        trio.from_thread.run(self._nursery.start, run, trio_token=self._token)
+        member.stop = lambda: trio.from_thread.run(stop_node, trio_token=self._token)
+
+    def restart(self, member: StudyMember) -> None:
+        member.stop()
+        self.start(member)
+
+
+@contextmanager
+def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
+    """Nodes run inside of it. It fails if one has logged an unexpected defect, or keeps a thing without a fate."""
+    ready, handles, failures = threading.Event(), [], []
+
+    async def serve(place: Path) -> None:
+        async with trio.open_nursery() as nursery:
+            handles.extend((StudyHarness(place, nursery, trio.lowlevel.current_trio_token()), nursery))
+            handles.append(trio.lowlevel.current_trio_token())
+            ready.set()
+            await trio.sleep_forever()
+
+    def run(place: Path) -> None:
+        try:
+            trio.run(serve, place)
+        except BaseException as exc:  # noqa: BLE001  it is raised in the test's thread
+            failures.append(exc)
+
+    with create_short_temp_dir() as place, capture_logs() as lines:
+        thread = threading.Thread(target=run, args=(place,))
+        thread.start()
+        ready.wait()
+        harness, nursery, token = handles
+        harness.lines = lines
+        try:
+            yield harness
+        finally:
+            if not failures:
+                token.run_sync_soon(nursery.cancel_scope.cancel)
+            thread.join()
+            defects = [line for line in lines if line["log_level"] in ("error", "exception")]
+            defects = [line for line in defects if line["event"] not in expected]
+            assert not failures, failures
+            assert not defects, defects
+        for settings in place.glob("*/node.toml"):
+            assert not (strays := find_items_without_retention_rule(settings.parent)), (
+                f"declare these in node/retention_rules.py: {strays}"
+            )
+
+
+@contextmanager
+def use_founding_edition(edition: Edition) -> Generator[None]:
+    """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
+        patched.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
+        yield
+
+
+def back_up_node(member: StudyMember) -> Path:
+    file = member.home.with_name("backup")
+    member.comity("node", "backup", file, "--force")
+    return file
+
+
+def prune_decisions(here: StudyHarness, member: StudyMember) -> None:
+    """Remove all decisions that a node no longer needs, however young they are."""
+    member.stop()
+    removed = 0
+    for coalition in NodeDirectory(member.home).list_coalitions():
+        with open_store(coalition.store) as store:
+            planned = plan_pruning(store, BackdatedStartClock().now() + 60)
+            execute_pruning_plan(store, planned, lambda _: None)
+            removed += planned.decisions
+    assert removed
+    here.start(member)
+
+
+def restore_node(here: StudyHarness, member: StudyMember, file: Path) -> dict:
+    """Lose a home, and make it again. The organization's key is put back, so that commands find it."""
+    member.stop()
+    key = (member.home / "keys/organization.pem").replace(here.place / "organization.pem")
+    shutil.rmtree(member.home)
+    result = run_comity(
+        "node", "restore", file, member.home, "--organization-key", key, "--json", status=0
+    ).json
+    key.replace(member.home / "keys/organization.pem")
+    here.start(member)
+    return result
+
+
+# A clinic with rules of its own, in a study with an institute
+
+NORTH, SOUTH, INSTITUTE, EAST = (f"{name}.example" for name in ("north", "south", "institute", "east"))
+PATIENTS = ("secret_name", "secret_ward", "age", "sex", "days")
+HOME_POLICY = build_policy_toml(
+    {
+        "*/secret_patients": 'health\ncolumns = { secret_name = "personal", secret_ward = "personal", age = "personal",'
+        ' sex = "plain", days = "course" }',
+        "*/**": "internal",
+    },
+    ("care", "study"),
+)
+STUDY_POLICY = build_policy_toml({"*/released": "released", "*/pooled": "pooled"})
+NOTHING_PERSONAL = """
+@id("nothing-personal") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "personal" };
+"""
+
+
+def create_clinic_and_institute(
+    here: StudyHarness, home_rules: str = "", study_rules: str = ""
+) -> tuple[StudyMember, StudyMember]:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.create_coalition("home", [north], HOME_POLICY, home_rules)
+    here.create_coalition("study", [north, institute], STUDY_POLICY, study_rules)
+    return north, institute
+
+
+def build_asset_rule(asset: str, annotations: str, unless: str = "false") -> str:
+    """A rule about the assets whose name ends so."""
+    return (
+        f'@id("r{next(_RUNS)}") {annotations} forbid(principal, action == Action::"materialize", resource is Asset)'
+        f' when {{ resource.name like "*/{asset}" }} unless {{ {unless} }};\n'
+    )
+
+
+REFUSED = '@mode("refuse") @reason("not_wanted")'
+DEFERRED = '@mode("defer") @reason("approval_missing") @needs("approval(class=officer)")'
+APPROVED = 'context.approvals.contains("officer")'
+SMALL_GROUPS = '@mode("restrict") @reason("small_group") @obliges("min_group_rows(column=sex, rows=5)")'
+
+
+def create_approver(member: StudyMember, coalition: str) -> Callable[[str], None]:
+    """Make a person who approves intents of one coalition."""
+    key = member.home.parent / f"officer-{next(_RUNS)}"
+    run_comity("key", "new", key)
+    issue = (
+        "credential",
+        "issue",
+        "--subject",
+        "operator/officer",
+        "--class",
+        "officer",
+        "--action",
+        "approve",
+    )
+    public = ("--public", f"{key}.pub.json", "--kind", "person", "--asset", "*/**", "--coalition", coalition)
+    credential = member.comity(*issue, *public)["record"]
+    return lambda intent: member.comity("approve", intent, "--key", key, "--credential", credential, "--yes")

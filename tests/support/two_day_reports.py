@@ -1,0 +1,56 @@
+"""Two clinics that work on two days, and their reports."""
+
+import time
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from api_calls import create_approver, materialize_output
+from audit_scenario import run_audit_scenario, run_cli
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from stopped_clinic import StoppedClinic
+
+
+@contextmanager
+def create_two_day_reports(place, versions=24):
+    """`first` and `earlier` are reports of the first day, `short` and `whole` of the second. The clock stays there."""
+
+    async def run_scenario():
+        async with run_audit_scenario(place, busy=False) as m:
+            days, key = SimpleNamespace(first=(await m.generate_report())[0]), place / "anna.pem"
+            officer = (
+                "--key",
+                key,
+                "--credential",
+                await create_approver(m.north, key, "data-protection-officer"),
+            )
+            for number in range(versions):
+                await materialize_output(
+                    m.north, await m.submit_named_step(f"run-{number}", "patients"), b"x"
+                )
+            waiting = await m.submit_named_step("waiting", "pooled", "patients", wait_s=0.3)
+            advance_clock(86_400)
+            days.earlier, _ = await m.generate_report()
+            advance_clock(7_200)
+            days.since = format_utc_timestamp(int(time.time()) - 60)
+            await run_cli(m.north, "approve", waiting.intent, *officer, "--yes", "--decline", "too soon")
+            await m.submit_named_step("refused", "forbidden/x")
+            await materialize_output(m.north, await m.submit_named_step("later", "plain/b"), b"x")
+            days.short, _ = await m.generate_report("--since", days.since, "--after", days.earlier)
+            days.whole, _ = await m.generate_report("--since", days.since)
+            await m.north.shut_down()
+        days.clinic = StoppedClinic(m.north.home, days.first, None, "")
+        return days
+
+    def advance_clock(seconds):
+        clock = time.time_ns
+        patched.setattr(time, "time_ns", lambda: clock() + seconds * 10**9)
+        patched.setattr(time, "time", lambda: time.time_ns() / 10**9)
+
+    with pytest.MonkeyPatch.context() as patched:
+        with capture_logs():
+            days = trio.run(run_scenario)
+        yield days

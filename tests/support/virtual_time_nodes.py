@@ -1,0 +1,188 @@
+"""Whole nodes over the in-memory network, on trio's clock: the product's service, core and store port."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any, TypeVar
+
+import trio
+
+from comity.gossip.transport import Peer
+from comity.node.access_checks.authorization import can_roll_back_to
+from comity.node.core.core import CoalitionCore
+from comity.node.core.gossip_task import GossipTask
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.service import CoalitionService
+from comity.protocol.serialization.identifiers import sha256
+from core_callbacks import DENY_ALL
+from memory_coalition import ENGINES, START, MemoryCoalition, MemoryOrganization
+from memory_network import MemoryNetwork, MemoryTransport
+from memory_store import MemoryStore
+
+T = TypeVar("T")
+GOSSIP = True
+"""Whether nodes gossip. The fixture `gossip` has every test of a module run both ways: nothing may depend on it."""
+CATCH_UP_S = 30.0
+"""Where messages are lost, it may take some rounds; a test that is about this looks for itself."""
+
+CALLBACKS = replace(DENY_ALL, can_roll_back_to=can_roll_back_to)
+
+
+class TrioClock:
+    """The node's clock on trio's time, which a test lets jump."""
+
+    def __init__(self, started: int = START - 3600, zero: float | None = None) -> None:
+        self._clock = trio.lowlevel.current_clock()
+        self.zero = self._clock.current_time() if zero is None else zero
+        self._started = started
+
+    @property
+    def started(self) -> int:
+        return self._started
+
+    def now(self) -> int:
+        return int(self.get_precise_time())
+
+    def get_precise_time(self) -> float:
+        return START + self.monotonic()
+
+    def monotonic(self) -> float:
+        return self._clock.current_time() - self.zero
+
+
+class InlineRunner:
+    """Runs calls where they are made, so that virtual time never passes meanwhile."""
+
+    async def run(self, function: Callable[[], T]) -> T:
+        await trio.lowlevel.checkpoint()
+        return function()
+
+
+class VirtualTimeNode:
+    """One organization's node."""
+
+    def __init__(self, organization: MemoryOrganization, network: MemoryNetwork, clock: TrioClock) -> None:
+        self.name = organization.name
+        self.organization = organization
+        self.network = network
+        self._clock = clock
+        self.peer = Peer(
+            f"spiffe://{organization.name}/node/n1", sha256(f"transport {organization.name}".encode())
+        )
+        self.store = MemoryStore(sha256(organization.name.encode())[:16])
+        identity = NodeIdentity(organization.name, self.peer.name, organization.node)
+        self.core = CoalitionCore(
+            identity, self.store, clock, ENGINES, (organization.epoch,), callbacks=CALLBACKS, catches_up=True
+        )
+        self.service = CoalitionService(self.core, InlineRunner())
+        self.transport = MemoryTransport(network, self.peer.transport_key, self.service.handle_request)
+        self._scope = trio.CancelScope()
+        self._stopped = trio.Event()
+
+    def create_restarted_node(self) -> VirtualTimeNode:
+        """The node of a new process over the same store, not running yet."""
+        restarted = VirtualTimeNode(self.organization, self.network, self._clock)
+        restarted.store = self.store
+        clock = TrioClock(self._clock.now(), self._clock.zero)
+        restarted.core = CoalitionCore(
+            self.core.identity,
+            self.store,
+            clock,
+            ENGINES,
+            (self.organization.epoch,),
+            callbacks=CALLBACKS,
+            catches_up=True,
+        )
+        restarted.service = CoalitionService(restarted.core, InlineRunner())
+        key, handler = self.peer.transport_key, restarted.service.handle_request
+        restarted.transport = MemoryTransport(self.network, key, handler)
+        return restarted
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    await nursery.start(self.transport.run)
+                    await nursery.start(self.service.run, self.transport)
+                    if GOSSIP:
+                        await nursery.start(GossipTask(self.service, self.transport.gossip).run)
+                    task_status.started()
+        finally:
+            self._stopped.set()
+
+    async def stop(self) -> None:
+        self._scope.cancel()
+        await self._stopped.wait()
+
+
+@asynccontextmanager
+async def run_virtual_nodes(
+    world: MemoryCoalition, *, knows: Sequence[str] | None = None, seed: int = 1, loss_ppm: int = 0
+) -> AsyncGenerator[dict[str, VirtualTimeNode]]:
+    """All members' nodes. Those of `knows` (by default all) begin with the governance records."""
+    # Every ask arrives before the quickest answers to it, so all members hold what a quorum has decided.
+    network = MemoryNetwork(Random(seed), delay_s=(0.03, 0.05), loss_ppm=loss_ppm)
+    clock = TrioClock()
+    nodes = {name: VirtualTimeNode(member, network, clock) for name, member in world.members.items()}
+    for name, node in nodes.items():
+        if knows is None or name in knows:
+            node.core.admit_records(world.common)
+            node.core.drain_outbox()
+    for node in nodes.values():
+        node.transport.set_peers([other.peer for other in nodes.values() if other is not node])
+    async with trio.open_nursery() as nursery:
+        for node in nodes.values():
+            await nursery.start(node.run)
+        # As an operator waits after a start: `comity node status --until quorum`.
+        with trio.move_on_after(CATCH_UP_S):
+            await advance_time_until(
+                lambda: all(node.core.voter.is_ready_to_vote(clock.now()) for node in nodes.values())
+            )
+        yield nodes
+        nursery.cancel_scope.cancel()
+
+
+async def advance_time_until(condition: Callable[[], Any], within_s: float = 120.0) -> None:
+    """Let virtual time pass until something holds."""
+    with trio.fail_after(within_s):
+        while not condition():
+            with trio.move_on_after(0.05):
+                await trio.sleep_forever()
+
+
+def create_standalone_core(
+    world: MemoryCoalition, name: str, store: MemoryStore | None = None
+) -> CoalitionCore:
+    """A core of a member whose node does not run."""
+    member = world[name]
+    identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
+    core = CoalitionCore(
+        identity,
+        store or MemoryStore(bytes(16)),
+        FrozenClock(),
+        ENGINES,
+        (world.genesis,),
+        callbacks=DENY_ALL,
+    )
+    core.admit_records(world.common)
+    core.drain_outbox()
+    return core
+
+
+@dataclass(frozen=True)
+class FrozenClock:
+    """A clock that stands."""
+
+    started: int = START - 3600
+
+    def now(self) -> int:
+        return START
+
+    def get_precise_time(self) -> float:
+        return float(START)
+
+    def monotonic(self) -> float:
+        return 0.0

@@ -1,0 +1,293 @@
+"""Many organizations in one process, on virtual time, over a bad network.
+
+The machines are the product's own (`Voter`, `Requester`, `RecordSet`); here are only a clock, a heap of things
+to come, and the faults. Everything random comes from one seed, so the same seed is the same run: `trace` is its
+digest. Liars are voters whose answers are bent before they are sent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.evaluation.tally import compute_full_extents
+from comity.attestation.state_machines.record_set import RecordSet
+from comity.attestation.state_machines.requester import (
+    Event,
+    IntentFiled,
+    SendVoteRequest,
+    StatusChanged,
+    TimePassed,
+    UpdatesArrived,
+    VoteArrived,
+    VoterAbstained,
+    WakeAt,
+)
+from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
+from comity.protocol.bodies.execution import Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import (
+    Outcome,
+    OutcomeKind,
+    build_execute_outcome,
+    is_extent_within,
+    supports_claim,
+)
+from comity.protocol.serialization.envelope import SignedRecord
+from memory_coalition import START, MemoryCoalition, MemoryOrganization
+
+ByzantineVoter = Callable[["Simulation", MemoryOrganization, SignedRecord], list[SignedRecord]]
+
+
+@dataclass(frozen=True)
+class NetworkFaults:
+    """What the network does to messages, as probabilities and seconds."""
+
+    loss: float = 0.0
+    duplicate: float = 0.0
+    delay_min_s: float = 0.001
+    delay_max_s: float = 0.2
+    slow: float = 0.0
+    """Chance that a message takes up to 20 s, so that it overtakes and is overtaken."""
+
+
+@dataclass
+class Simulation:
+    """One run.
+
+    Attributes:
+        permits, refusals: certificates that came about, with the organization that holds them.
+        settled: where each intent stands.
+    """
+
+    world: MemoryCoalition
+    seed: int
+    faults: NetworkFaults = NetworkFaults()
+    liars: dict[str, ByzantineVoter] = field(default_factory=dict)
+    down: dict[str, tuple[float, float]] = field(default_factory=dict)
+    now: float = float(START)
+    votes: list[SignedRecord] = field(default_factory=list)
+    settled: dict[bytes, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._random = Random(self.seed)
+        self._heap: list[tuple[float, int, Callable[[], None]]] = []
+        self._order = itertools.count()
+        self._trace = hashlib.sha256()
+
+    @property
+    def trace(self) -> str:
+        return self._trace.hexdigest()
+
+    def add_to_trace(self, *what: object) -> None:
+        self._trace.update(repr((round(self.now, 6), *what)).encode())
+
+    def schedule_at(self, when: float, act: Callable[[], None]) -> None:
+        heapq.heappush(self._heap, (max(when, self.now), next(self._order), act))
+
+    def run(self, until: float) -> None:
+        """Let time pass."""
+        while self._heap and self._heap[0][0] <= until:
+            self.now, _, act = heapq.heappop(self._heap)
+            act()
+        self.now = until
+
+    def is_up(self, name: str) -> bool:
+        since, until = self.down.get(name, (0.0, 0.0))
+        return not since <= self.now < until
+
+    # The network
+
+    def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
+        """Carry a message, or lose it, or carry it twice, sooner or later. A benchmark counts `message`."""
+        copies = 1 + (self._random.random() < self.faults.duplicate)
+        for _ in range(copies):
+            if self._random.random() < self.faults.loss:
+                continue
+            delay = self._random.uniform(self.faults.delay_min_s, self.faults.delay_max_s)
+            if self._random.random() < self.faults.slow:
+                delay = self._random.uniform(0.0, 20.0)
+
+            def deliver_if_up() -> None:
+                if self.is_up(source) and self.is_up(target):
+                    deliver()
+
+            self.schedule_at(self.now + delay, deliver_if_up)
+
+    # The machines
+
+    def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
+        """Give an event to a member's voter or requester. Returns the effects."""
+        if isinstance(event, VoteRequestArrived):
+            return self.world[name].voter.handle(int(self.now), event)
+        return self.world[name].requester.handle(self.now, event)
+
+    def submit_intent(self, intent: SignedRecord, *offered: SignedRecord, at: float = 0.0) -> None:
+        name = intent.header.member
+        self.schedule_at(START + at, lambda: self.drive_requester(name, IntentFiled(intent, tuple(offered))))
+
+    def propagate_record(self, record: SignedRecord, at: float, only: tuple[str, ...] | None = None) -> None:
+        """A record reaches members by anti-entropy, each at its own time after `at`."""
+        for name in only or tuple(self.world.members):
+
+            def deliver_when_up(name: str = name) -> None:
+                if not self.is_up(name):
+                    self.schedule_at(self.now + 5.0, deliver_when_up)
+                    return
+                self.world[name].holdings.admit([record])
+                self.drive_requester(name, UpdatesArrived())
+
+            self.schedule_at(START + at + self._random.uniform(0.0, 3.0), deliver_when_up)
+
+    def drive_requester(self, name: str, event: Event) -> None:
+        if not self.is_up(name):
+            return
+        for effect in self.handle(name, event):
+            match effect:
+                case SendVoteRequest(ask, attached, members):
+                    for member in members:
+                        self._send_vote_request(name, member, ask, attached)
+                case StatusChanged(intent, standing):
+                    self.settled[intent] = standing
+                    self.add_to_trace("settled", name, intent.hex(), standing)
+                case WakeAt(at):
+                    self.schedule_at(at, lambda: self.drive_requester(name, TimePassed()))
+                case _:
+                    pass
+
+    def _send_vote_request(
+        self, source: str, target: str, ask: SignedRecord, attached: tuple[SignedRecord, ...]
+    ) -> None:
+        arrival = VoteRequestArrived(ask, attached)
+
+        def deliver() -> None:
+            organization = self.world[target]
+            for effect in self.handle(target, arrival):
+                match effect:
+                    case SendVote(ask_id, vote):
+                        liar = self.liars.get(target)
+                        for answer in liar(self, organization, vote) if liar else [vote]:
+                            self._send_vote(target, source, ask_id, answer)
+                    case SendDecline():
+                        declined = VoterAbstained(target, effect.ask, effect.code, effect.missing)
+                        self.add_to_trace("declined", target, effect.code)
+                        self.send(target, source, partial(self.drive_requester, source, declined), declined)
+                    case _:
+                        pass
+
+        if source == target:
+            self.schedule_at(self.now, deliver)
+        else:
+            self.send(source, target, deliver, arrival)
+
+    def _send_vote(self, source: str, target: str, ask: bytes, vote: SignedRecord) -> None:
+        self.votes.append(vote)
+        self.add_to_trace("vote", source, vote.id.hex())
+        arrived = VoteArrived(ask, vote)
+        self.send(source, target, partial(self.drive_requester, target, arrived), arrived)
+
+    # What must hold
+
+    def check_safety(self) -> None:
+        """No permit and refusal of one (intent, t); no permit beyond what each supporter voted for."""
+        permits: dict[tuple[bytes, int], Permit] = {}
+        refusals: dict[tuple[bytes, int], Refusal] = {}
+        for organization in self.world.members.values():
+            for tracked in organization.requester.list_tracked_intents():
+                if tracked.permit is not None:
+                    permits[tracked.intent.id, tracked.permit.body.t] = tracked.permit.body
+                    check_permit(tracked.permit.body, organization.holdings)
+                if tracked.refusal is not None:
+                    refusals[tracked.intent.id, tracked.refusal.body.t] = tracked.refusal.body
+        assert not set(permits) & set(refusals), "a permit and a refusal for one (intent, t)"
+
+
+def check_permit(body: Permit, holdings: RecordSet) -> None:
+    """Against a plain reading of the rule, not the product's tally."""
+    epoch = holdings.epoch
+    voters: dict[str, Vote] = {}
+    for vote_id in body.votes:
+        vote = holdings.get(vote_id)
+        assert vote is not None
+        assert (vote.body.intent, vote.body.t, vote.body.ask) == (body.intent, body.t, body.ask)
+        assert vote.member not in voters
+        voters[vote.member] = vote.body
+    assert len(voters) >= 2 * len(epoch.members) // 3 + 1
+    for claim in body.claims:
+        for vote_body in voters.values():
+            voter_outcome = vote_body.judgements[claim.index].outcome
+            assert claim.mode.rank <= voter_outcome.mode.rank, "a mode above a supporter's own"
+            assert is_extent_within(claim.extent, voter_outcome.extent), "an extent beyond a supporter's own"
+            assert supports_claim(voter_outcome, claim.to_outcome())
+        assert set(claim.live) <= set(voters), "a live owner did not vote"
+
+
+# Liars
+
+
+def vote_always_execute(
+    simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
+) -> list[SignedRecord]:
+    """Says execute to everything, whatever was judged."""
+    return [_rewrite_vote(organization, vote, build_execute_outcome)]
+
+
+def vote_always_refuse(
+    simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
+) -> list[SignedRecord]:
+    return [
+        _rewrite_vote(
+            organization,
+            vote,
+            lambda full: Outcome(
+                mode=OutcomeKind.REFUSE, extent=msgspec.structs.replace(full, items=(), columns=())
+            ),
+        )
+    ]
+
+
+def vote_both_ways(
+    simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
+) -> list[SignedRecord]:
+    """Votes twice, for and against."""
+    return vote_always_execute(simulation, organization, vote) + vote_always_refuse(
+        simulation, organization, vote
+    )
+
+
+def withhold_vote(
+    simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
+) -> list[SignedRecord]:
+    return []
+
+
+BYZANTINE_VOTERS: dict[str, ByzantineVoter] = {
+    "yes_man": vote_always_execute,
+    "naysayer": vote_always_refuse,
+    "two_faced": vote_both_ways,
+    "mute": withhold_vote,
+}
+
+
+def _rewrite_vote(
+    organization: MemoryOrganization, vote: SignedRecord, outcome: Callable[[Any], Outcome]
+) -> SignedRecord:
+    from comity.protocol.serialization.body_decoding import decode_body
+
+    body: Any = decode_body(vote)
+    intent = organization.holdings.get(body.intent)
+    assert intent is not None
+    judgements = tuple(
+        msgspec.structs.replace(judgement, outcome=outcome(full))
+        for judgement, full in zip(body.judgements, compute_full_extents(intent.body), strict=True)
+    )
+    forged = msgspec.structs.replace(body, judgements=judgements, salt=NO_SALT)
+    return organization.node.create_record("vote", forged, body.t, subject=(body.intent,))

@@ -1,0 +1,157 @@
+"""What people do at the page of a node, and the nodes that they do it at; for tests and for the pictures."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from playwright.sync_api import Page
+
+from api_calls import (
+    build_step_request,
+    materialize_output,
+    publish_automation_credential,
+    submit_record,
+    submit_step,
+)
+from browser import BrowserSession
+from comity.node.client import StepMeasurement, StepRequest, StepResponse
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.signing.credentials import CredentialOptions, sign_credential
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from in_process_nodes import InProcessNode, create_coalition, create_signing_context, run_connected_nodes
+from memory_coalition import FOUR_MEMBERS, NORTH, SOUTH
+
+DIGEST = sha256(b"measured").hex()
+CONTEXT = StepMeasurement("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+OFFICER = "data-protection-officer"
+
+
+def enable_web_ui(home: NodeDirectory, listen: str = "127.0.0.1:0", **changes: Any) -> None:
+    """Set a node to serve its page, before it runs."""
+    config = read_config(home.config)
+    write_config(home.config, replace(config, page_listen=listen, **changes), replace=True)
+
+
+@asynccontextmanager
+async def run_four_members(place: Path) -> AsyncGenerator[dict[str, InProcessNode]]:
+    """Four members, as `pair`."""
+    async with run_members_with_web_ui(place, FOUR_MEMBERS) as nodes:
+        yield nodes
+
+
+@asynccontextmanager
+async def run_members_with_web_ui(
+    place: Path, members: Sequence[str] = (NORTH, SOUTH), **options: Any
+) -> AsyncGenerator[dict[str, InProcessNode]]:
+    """Two members. The first asks, and has a page; so has the second, where the officer is."""
+    homes = create_coalition(place, members, **options)
+    for member in (NORTH, SOUTH):
+        enable_web_ui(homes[member])
+    async with run_connected_nodes(homes) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        yield nodes
+
+
+def build_pooled_step_request(**changes: Any) -> StepRequest:
+    """A step that waits for a data protection officer's approval."""
+    fields = {"context": CONTEXT, "purpose": "survival_study", "wait_s": 0.3} | changes
+    return build_step_request("pooled", "patients", **fields)
+
+
+async def submit_deferred_step(north: InProcessNode, **changes: Any) -> StepResponse:
+    """Have a clinic ask for what waits then."""
+    await materialize_output(
+        north,
+        await submit_step(north, build_step_request("patients", context=CONTEXT, purpose="survival_study")),
+        b"p",
+    )
+    response = await submit_step(north, build_pooled_step_request(**changes))
+    assert response.outcome == "defer", response
+    return response
+
+
+async def log_in(screen: BrowserSession, house: InProcessNode, role: Any = "operator") -> str:
+    """Come in by a link, and open *Waiting*. Answers with the page's address."""
+    link_response = await house.call_api(lambda client: client.create_web_ui_link(), role)
+    link = str(link_response["link"])
+    await screen.run_in_first_tab(lambda page: page.goto(link))
+    # A tab that has the page already loads it again.
+    await screen.run_in_first_tab(lambda page: page.wait_for_url(lambda url: "#code=" not in url))
+    await screen.run_in_first_tab(lambda page: page.locator("nav a[aria-current]").wait_for())
+    await screen.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
+    return link.partition("#")[0]
+
+
+def navigate_to(page: Page, view: str) -> None:
+    """Follow a link of the navigation."""
+    page.locator("nav a", has_text=view).click()
+    # The view that is left has the same buttons, perhaps.
+    page.locator("nav a[aria-current]", has_text=view).wait_for()
+
+
+async def generate_browser_key(screen: BrowserSession) -> dict[str, str]:
+    """Make the person's key in the browser. Answers with its public half."""
+
+    def generate_and_read_key(page: Page) -> str:
+        navigate_to(page, "Your key")
+        page.locator("#make").click()
+        return page.locator("#companion").inner_text()
+
+    public_key: dict[str, str] = json.loads(await screen.run_in_first_tab(generate_and_read_key))
+    return public_key
+
+
+def import_key(page: Page, file: Path, passphrase: str = "") -> None:
+    """Take a key from a file, at the view *Your key*."""
+    page.locator("#pem").set_input_files(file)
+    page.locator("#passphrase").fill(passphrase)
+    page.locator("#import").click()
+
+
+async def issue_browser_credential(
+    house: InProcessNode, place: Path, public: dict[str, str], **changes: Any
+) -> SignedRecord:
+    """Have the organization issue a credential for the key of a browser."""
+    file = place / f"{public['public'][:12]}.pub.json"
+    file.write_text(json.dumps(public))
+    credential_options = replace(
+        CredentialOptions(
+            "operator/7f3a", "person", (OFFICER,), public=file, actions=("approve",), assets=("*/pooled",)
+        ),
+        **changes,
+    )
+    record, _ = sign_credential(create_signing_context(house.home), credential_options)
+    await submit_record(house, record)
+    return record
+
+
+async def set_up_officer(
+    screen: BrowserSession, house: InProcessNode, place: Path, **changes: Any
+) -> SignedRecord:
+    """Somebody with a key in the browser, and a credential to approve."""
+    return await issue_browser_credential(house, place, await generate_browser_key(screen), **changes)
+
+
+def open_intent(page: Page, intent: str) -> None:
+    """Open the page of one intent."""
+    page.evaluate("hash => { location.hash = hash }", f"#/intent/{intent}")
+    page.locator("#digest").wait_for(state="attached")
+
+
+def expand_all_sections(page: Page) -> None:
+    """Open everything that is folded."""
+    page.locator("details").evaluate_all("all => all.forEach((each) => { each.open = true })")
+
+
+def approve_open_intent(page: Page) -> None:
+    """Press the buttons."""
+    page.locator("#approve").click()
+    page.locator("#sign").click()
+    page.locator("#outcome").wait_for()

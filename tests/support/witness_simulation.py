@@ -1,0 +1,310 @@
+"""Members that cosign each other's logs on virtual time, while they lose power, are restored, get new keys and lie.
+
+The core, the service and the task that asks witnesses are the product's. An onlooker notes the leaves behind each
+checkpoint that leaves a node, and compares them by plain reading.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from random import Random
+
+import trio
+from msgspec.structs import replace
+
+from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.logs.notes import Checkpoint, cosign, parse_checkpoint, parse_note, sign_note
+from comity.attestation.logs.origins import build_log_origin
+from comity.attestation.logs.tree import IncrementalMerkleTree, build_consistency_proof
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_add_checkpoint_request
+from comity.gossip.transport import Peer
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import NodeIdentity
+from comity.node.core.own_log import NodeLog
+from comity.node.core.service import CoalitionService
+from comity.node.core.witnessing import WitnessTask
+from comity.node.store.state_rows import CheckpointRow
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.exchange.frames import (
+    CosignatureFrame,
+    CosignFrame,
+    decode_request,
+    decode_response,
+    encode_frame,
+)
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
+from core_callbacks import DENY_ALL
+from crash_points import CrashableMemoryStore, ProcessKilledError
+from memory_coalition import ENGINES, MemoryCoalition, derive_test_key
+from memory_network import MemoryNetwork, MemoryTransport
+from virtual_time_nodes import InlineRunner, TrioClock
+
+FAULT_PHASE_S = 400.0
+"""So long there are faults and new records."""
+POWER_LOSS_PROBABILITY = 0.02
+"""The chance of a power cut before and after each commit."""
+
+
+async def sleep_virtual_time(seconds: float) -> None:
+    """Let virtual time pass."""
+    with trio.move_on_after(seconds):
+        await trio.sleep_forever()
+
+
+def build_log_leaves(name: str, size: int, same: int = 0) -> list[bytes]:
+    """Leaves, of which the first few are the same in all histories."""
+    return [sha256(f"{name if index >= same else ''} {index}".encode()) for index in range(size)]
+
+
+def build_cosign_request(
+    author: SigningIdentity, origin: str, leaves: Sequence[bytes], old: int = 0
+) -> CosignFrame:
+    """The request to cosign any leaves."""
+
+    def hash_leaf_range(begin: int, end: int) -> bytes:
+        return IncrementalMerkleTree(leaves[begin:end]).compute_root()
+
+    note = sign_note(
+        str(Checkpoint(origin, len(leaves), hash_leaf_range(0, len(leaves)))), origin, author.signer
+    )
+    proof = tuple(build_consistency_proof(old, len(leaves), hash_leaf_range))
+    return CosignFrame(AddCheckpointRequest(old, proof, note.to_bytes()).to_bytes(), hash_leaf_range(0, old))
+
+
+def add_records(core: CoalitionCore, count: int, random: Random) -> None:
+    if core.is_disk_reverted:
+        return
+    body, author = Observation(salt=NO_SALT, claim="check"), core.identity.signing_identity
+    subjects = [(random.randbytes(32),) for _ in range(count)]
+    records = [
+        author.create_record("observation", body, core.clock.now(), subject=s, outcome="passed")
+        for s in subjects
+    ]
+    core.store.put(records, own=True)
+
+
+class ObservedTransport(MemoryTransport):
+    """Shows the onlooker the requests for cosignatures, and their answers."""
+
+    member: SimulatedMember
+
+    async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
+        frame = decode_request(payload)
+        if isinstance(frame, CosignFrame) and frame.request:
+            self.member.check_sent_checkpoint(parse_add_checkpoint_request(frame.request).note)
+        response = await super().request(peer, payload, timeout_s=timeout_s)
+        if isinstance(frame, CosignFrame) and peer != self.member.coalition.liar.peer.name:
+            self.member.observe_witness_response(response)
+        return response
+
+
+class SimulatedMember:
+    """One member's node, over all of its processes.
+
+    Attributes:
+        warned: when a witness showed this process a checkpoint that its store does not lead to.
+    """
+
+    core: CoalitionCore
+    transport: ObservedTransport
+
+    def __init__(self, coalition: WitnessSimulation, name: str) -> None:
+        self.coalition, self.name, self.organization = coalition, name, coalition.world[name]
+        self.peer = Peer(f"spiffe://{name}/node/n1", sha256(name.encode()))
+        self.author, self.certificates = self.organization.node, [self.organization.certificate]
+        self.store = CrashableMemoryStore(self.inject_power_loss)
+        self.next_store: CrashableMemoryStore | None = None
+        self.process = trio.CancelScope()
+        self.warned: int | None = None
+
+    def inject_power_loss(self) -> None:
+        if self.coalition.is_fault_phase and self.coalition.random.random() < POWER_LOSS_PROBABILITY:
+            self.coalition.counts["power"] += 1
+            self.process.cancel()
+            raise ProcessKilledError
+
+    async def run_with_restarts(self) -> None:
+        while True:
+            try:
+                with trio.CancelScope() as self.process:
+                    await self._run()
+            except* ProcessKilledError:
+                pass
+            self.store, self.next_store = self.next_store or self.store.recover_after_crash("power"), None
+            await sleep_virtual_time(self.coalition.random.uniform(1, 20))
+
+    async def _run(self) -> None:
+        world, store = self.coalition.world, self.store
+        # As on a real disk after a power cut, and in a copy. Peers then read the feed from its beginning.
+        store._incarnation = self.coalition.random.randbytes(16)
+        clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
+        identity = NodeIdentity(self.name, self.peer.name, self.author)
+        bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
+        store.node_keys, self.warned = frozenset(compute_key_id(each.key) for each in bodies), None
+        NodeLog(identity, store, clock).start_or_verify(bodies)
+        self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
+        self.core.admit_records([*world.common, *self.certificates])
+        self.service = CoalitionService(self.core, InlineRunner())
+        witnessing = WitnessTask(self.service)
+        self.transport = ObservedTransport(
+            self.coalition.network, self.peer.transport_key, self._handle_request
+        )
+        self.transport.member = self
+        self.transport.set_peers([each.peer for each in self.coalition.members if each is not self])
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.transport.run)
+            await nursery.start(self.service.run, self.transport)
+            nursery.start_soon(witnessing.run)
+            random = self.coalition.random
+            while self.coalition.is_fault_phase and not self.core.is_disk_reverted:
+                await self.service.call(add_records, self.core, random.choice((1, 2, 30)), random)
+                if random.random() < 0.2:
+                    await witnessing.refresh_cosignatures()
+                await sleep_virtual_time(random.uniform(1, 50))
+
+    async def _handle_request(self, peer: str, payload: bytes) -> bytes:
+        data = await self.service.handle_request(peer, payload)
+        if self is self.coalition.liar and self.coalition.is_fault_phase:
+            response = decode_response(data)
+            return self._forge_response(response) if isinstance(response, CosignatureFrame) else data
+        return data
+
+    def _forge_response(self, answer: CosignatureFrame) -> bytes:
+        random, signer, name = self.coalition.random, self.author.signer, self.peer.name[9:]
+        known_notes = list(self.coalition.notes)
+        if not known_notes:
+            return b"\xff"
+        note = parse_note(random.choice(answer.held or known_notes))
+        ahead = Checkpoint(parse_checkpoint(note).origin, 2**40, bytes(32))
+        self.coalition.counts["lie"] += 1
+        forgeries = (
+            replace(answer, held=tuple(random.sample(known_notes, min(len(known_notes), 8)))),
+            CosignatureFrame(b"", (sign_note(str(ahead), ahead.origin, signer).to_bytes(),)),
+            CosignatureFrame(b"", (note.to_bytes().replace(note.text.encode(), str(ahead).encode()),)),
+            CosignatureFrame(str(cosign(note, name, signer, 2**40)).encode(), answer.held),
+            CosignatureFrame(random.randbytes(90), (random.randbytes(90),)),
+            CosignatureFrame(),
+        )
+        return encode_frame(random.choice(forgeries))
+
+    def list_leaves(self) -> list[bytes]:
+        first = self.core.log.logs[-1].first
+        return self.store.read_leaves(first, self.store.count_leaves())
+
+    def check_sent_checkpoint(self, note: bytes) -> None:
+        checkpoint = parse_checkpoint(parse_note(note))
+        leaves = self.list_leaves()[: checkpoint.size]
+        assert IncrementalMerkleTree(leaves).compute_root() == checkpoint.root
+        synced = self.store.recover_after_crash("power")
+        stored = synced.find(CheckpointRow, checkpoint.origin, checkpoint.size)
+        newer = synced.find_all(CheckpointRow, checkpoint.origin, last=1)
+        assert [each for each in newer if each.size >= checkpoint.size], "it left before it was synced"
+        assert self.warned is None or stored is None or stored.at <= self.warned, "it signed after a warning"
+        self.coalition.notes[note] = None
+        self.coalition.histories[self.name, checkpoint.origin].add(tuple(leaves))
+
+    def observe_witness_response(self, data: bytes) -> None:
+        response = decode_response(data)
+        assert isinstance(response, CosignatureFrame)
+        for checkpoint in (parse_checkpoint(parse_note(each)) for each in response.held):
+            is_lost = (
+                IncrementalMerkleTree(self.list_leaves()[: checkpoint.size]).compute_root() != checkpoint.root
+            )
+            if checkpoint.origin == self.core.log.origin and is_lost and self.warned is None:
+                self.warned = self.core.clock.now()
+
+    def restart(self, store: CrashableMemoryStore, *, with_new_key: bool) -> None:
+        """End the process. The next one finds this store."""
+        if with_new_key:
+            signer, now = derive_test_key(f"{self.name} {len(self.certificates)}"), self.coalition.clock.now()
+            body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public_key)
+            self.certificates.append(
+                self.organization.owner.create_record("node_certificate", body, now, name="n1")
+            )
+            genesis = self.coalition.world.genesis.id
+            self.author = SigningIdentity(
+                self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis
+            )
+        if self.process.cancel_called:
+            self.store = store
+        else:
+            self.next_store = store
+            self.process.cancel()
+
+
+@dataclass
+class WitnessSimulation:
+    """Four members. All lose power. One renews its key and is restored, one's disk is set back, and one lies."""
+
+    seed: int
+    counts: Counter[str] = field(default_factory=Counter)
+    notes: dict[bytes, None] = field(default_factory=dict)
+    histories: defaultdict[tuple[str, str], set[tuple[bytes, ...]]] = field(
+        default_factory=lambda: defaultdict(set)
+    )
+
+    def __post_init__(self) -> None:
+        self.random, self.world, self.clock = Random(self.seed), MemoryCoalition(), TrioClock()
+        self.network = MemoryNetwork(Random(self.seed), delay_s=(0.01, 2.0), loss_ppm=100_000)
+        self.members = [SimulatedMember(self, name) for name in self.world.members]
+        self.plain, self.restored, self.set_back, self.liar = self.members
+
+    @property
+    def is_fault_phase(self) -> bool:
+        return self.clock.monotonic() < FAULT_PHASE_S
+
+    async def run_fault_phase(self, nursery: trio.Nursery) -> None:
+        for member in self.members:
+            nursery.start_soon(member.run_with_restarts)
+        for fault in (self._restore, self._roll_back_disk):
+            nursery.start_soon(fault)
+        await sleep_virtual_time(FAULT_PHASE_S)
+        self.network.loss_ppm = 0
+
+    async def _restore(self) -> None:
+        member = self.restored
+        await sleep_virtual_time(self.random.uniform(10, 100))
+        backup = member.store.recover_after_crash("kill")
+        await sleep_virtual_time(self.random.uniform(10, 120))
+        member.restart(member.store.recover_after_crash("kill"), with_new_key=True)
+        await sleep_virtual_time(self.random.uniform(30, 150))
+        member.restart(backup, with_new_key=True)
+
+    async def _roll_back_disk(self) -> None:
+        await sleep_virtual_time(self.random.uniform(10, 100))
+        copy = self.set_back.store.recover_after_crash("kill")
+        await sleep_virtual_time(self.random.uniform(10, 200))
+        self.set_back.restart(copy, with_new_key=False)
+        if self.seed % 2:
+            # No witness can warn it before it signs.
+            self.network.partition([self.set_back.peer])
+            await sleep_virtual_time(90)
+            self.network.heal_partitions()
+
+    async def send_forked_checkpoints(self) -> None:
+        """The liar shows two histories of a further log: to one witness or to two, at one size or at two."""
+        liar, random = self.liar, self.random
+        origin = build_log_origin(liar.name, self.world.genesis.id, liar.author.signer.public_key, 1)
+        size = random.choice((1, 4, 7, 16, 33))
+        if self.seed % 3:
+            second, old, other = self.plain, size, size + random.choice((0, 1, size, 50))
+        else:
+            second, old, other = self.restored, 0, size
+        one, two = build_log_leaves("one", size), build_log_leaves("two", other, random.randrange(size))
+        for witness, leaves, since in ((self.plain, one, 0), (second, two, old)):
+            frame = encode_frame(build_cosign_request(liar.author, origin, leaves, since))
+            self.histories[liar.name, origin].add(tuple(leaves))
+            await MemoryTransport.request(liar.transport, witness.peer.name, frame, timeout_s=10)
+
+    def find_forked_members(self) -> set[str]:
+        """The members of which two checkpoints of one log have left, of which neither continues the other."""
+        return {
+            name
+            for (name, _), histories in self.histories.items()
+            if any(max(histories, key=len)[: len(each)] != each for each in histories)
+        }

@@ -1,0 +1,49 @@
+"""A node that serves workers, with what issues their tokens."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from api_calls import SOLO, publish_automation_credential
+from comity.node.client import WorkerAccess, read_worker_access
+from comity.node.node_dir.config import read_config, write_config
+from command_line import run_comity
+from in_process_nodes import InProcessNode, create_coalition, open_node_group
+from memory_coalition import NORTH
+from ports import find_free_ports
+
+
+@dataclass
+class WorkerHost:
+    """A node that serves workers."""
+
+    house: InProcessNode
+
+    async def issue(self, name: str, *assets: str, **options: str) -> WorkerAccess:
+        patterns = [word for asset in assets for word in ("--asset", asset)]
+        more = [word for key, value in options.items() for word in (f"--{key}", value)]
+        args = ("worker", "issue", name, *patterns, *more, "--home", self.house.home.path, "--json")
+        # The command asks the node, which runs in this thread.
+        result = await trio.to_thread.run_sync(lambda: run_comity(*args))
+        access = read_worker_access(result.json["variables"])
+        assert access is not None
+        return access
+
+
+@asynccontextmanager
+async def run_worker_host(place: Path, **settings: Any) -> AsyncGenerator[WorkerHost]:
+    home = create_coalition(place, SOLO)[NORTH]
+    listen = f"127.0.0.1:{find_free_ports(1)[0]}"
+    write_config(
+        home.config, replace(read_config(home.config), workers_listen=listen, **settings), replace=True
+    )
+    async with open_node_group() as network:
+        house = await network.start(home)
+        await publish_automation_credential(house)
+        yield WorkerHost(house)

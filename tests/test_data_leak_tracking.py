@@ -1,0 +1,280 @@
+"""Follows marked values through all parts together: a state machine over real nodes and small real stores.
+
+A run goes on after a finding, and tells each kind of finding once, with the operations that led to it. Nothing is
+shrunk, because a deployment takes seconds. `support/data_flow` has the operations and the oracle. A new part of
+Comity adds its operations there, and an episode here.
+
+With `COMITY_THOROUGH=1` each of the two machines runs for half an hour. `COMITY_SEED` is the first seed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+
+from data_flow.deployment import STUDY
+from data_flow.operations import STATEMENTS, TABLES, Operations
+from data_flow.oracle import PEOPLE, SPELLINGS, Rules, format_findings
+from data_flow.stores import ASSET_VARIANTS, SHARED_VARIANTS
+from dbt_locations import use_forked_dbt
+from in_process_nodes import create_short_temp_dir
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dbt"),
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+THOROUGH_S = float(os.environ.get("COMITY_THOROUGH_S", "1800"))
+
+ways, statements = st.sampled_from(list(ASSET_VARIANTS)), st.sampled_from(list(STATEMENTS))
+scripts = st.sampled_from([name for name, way in ASSET_VARIANTS.items() if way.by == "script"])
+tables = st.sampled_from([*TABLES, "people", "people", "files"])
+rules = st.builds(
+    Rules,
+    email=st.sampled_from(["rule", "", "columns"]),
+    pseudonym=st.sampled_from(["", "name", "class"]),
+    listed=st.booleans(),
+    agents=st.booleans(),
+    wildcard=st.booleans(),
+    closed=st.sampled_from(["", "", "careful", "hasty"]),
+)
+
+
+def do(name, *arguments):
+    """An operation, with arguments that are drawn."""
+    return st.tuples(st.just(name), *arguments)
+
+
+def around(*changes):
+    """Faults show where something changes between two uses. So a change stands between the same use, done twice."""
+    return st.builds(lambda use, between: [use, *between, use], uses, st.tuples(*changes))
+
+
+def in_a_row(source, changed):
+    return [("make", source), ("change_rules", changed), ("make", source), ("make", f"from_{source}")]
+
+
+persons, spellings = st.sampled_from(PEOPLE), st.sampled_from(list(SPELLINGS))
+query, new_rules = do("query", tables, statements), do("change_rules", rules)
+new_list = do("change_list", st.sets(persons, max_size=3), spellings)
+suspend, resume = do("suspend"), do("resume")
+uses = st.one_of(do("make", ways), query, do("agent_makes", tables, statements))
+EPISODES = [
+    # The first example of Hypothesis has only this one, and so starts no node.
+    st.just(()),
+    st.tuples(new_rules, do("make", ways), do("make", ways), do("make", ways)),
+    st.builds(in_a_row, st.sampled_from(["files", "lake", "script", "query", "in_engine", "delta"]), rules),
+    around(new_rules),
+    around(new_list),
+    around(do("change_people", st.sets(persons, min_size=4))),
+    st.tuples(do("join", st.sampled_from(["files", "csv"])), do("guess", persons)),
+    st.tuples(suspend, query, resume, query),
+    st.tuples(new_rules, do("preview")),
+    st.tuples(do("make", st.sampled_from(["command", "files", "arrow", "appended"]), st.integers(1, 16))),
+    st.tuples(new_rules, new_list, do("make", scripts), do("make", scripts, st.integers(1, 16)), uses),
+    st.tuples(do("back_up")),
+    st.tuples(new_list, do("restore"), uses, do("settle"), uses),
+    st.tuples(suspend, do("restore"), query, do("settle"), query, resume),
+    st.tuples(new_rules, do("agent_makes", tables, statements), do("query", st.just("made"), statements)),
+    st.tuples(
+        new_rules, do("make", st.sampled_from(["renamed", "script_renamed"]), st.integers(1, 24)), uses
+    ),
+    st.tuples(do("report")),
+    st.tuples(do("make", st.just("delta")), new_rules, do("prune_lake"), do("replace_analyzed")),
+]
+study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["", "name"]))
+IN_A_STUDY = st.tuples(
+    do("change_rules", study_rules, st.just(STUDY)), uses, do("make", st.just("files")), do("partner_reads")
+)
+make_files, readers = do("make", st.just("files")), st.sampled_from(["dagster", "script"])
+fails, returns, retry = do("exchange_fails"), do("exchange_returns"), do("retry", readers)
+approving = do("change_rules", rules.map(lambda drawn: replace(drawn, approval=True)))
+changes = st.one_of(
+    new_rules,
+    do("change_rules", study_rules, st.just(STUDY)),
+    do("invalidate"),
+    new_list,
+    do("withdraw_approval"),
+)
+WITH_COPIES = [
+    st.tuples(fails, make_files, returns, do("retry", readers, st.just(True))),
+    st.tuples(new_rules, fails, make_files, changes, returns, retry, do("partner_reads")),
+    st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
+    st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
+    st.sampled_from(SHARED_VARIANTS).flatmap(
+        lambda name: st.tuples(do("make", st.just(name)), changes, do("fetch", st.just(name)))
+    ),
+]
+IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
+CLOSED = Rules(closed="careful")
+EXPORTS = [
+    ("change_list", {0}, "as it is"),
+    ("change_rules", replace(CLOSED, listed=True, lines=True)),
+    *(("make", name) for name, way in ASSET_VARIANTS.items() if not way.appends),
+    ("rename_export",),
+    ("make", "files", 6),
+    ("agent_makes", "people", "whole row"),
+    ("preview",),
+    ("renew",),
+    ("back_up",),
+    ("change_rules", Rules(closed="hasty")),
+    *(
+        ("make", name)
+        for name in ("files", "merged", "renamed", "script_renamed", "query", "command", "dbt_json")
+    ),
+    ("agent_makes", "people", "whole row"),
+    ("restore",),
+    ("settle",),
+    ("make", "files"),
+    ("rename_export",),
+    ("change_list", set(), "as it is"),
+]
+"""Closed exports in each way, with a list of persons, a kill, an agent, a preview and a restore."""
+RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
+POOLING = [("change_rules", Rules(pseudonym="name", listed=True, agents=True)), ("pool",)]
+SHARING = [
+    ("change_rules", Rules(email="rule", pseudonym="name", listed=True)),
+    *(step for name in SHARED_VARIANTS[1:] for step in (("make", name), ("fetch", name, True))),
+    ("back_up",),
+]
+"""Each kind of store gives the node its file, under rules that withhold a column, ids and a person."""
+LATE_COPIES = [
+    *(
+        step
+        for change in (
+            Rules(pseudonym="name"),
+            Rules(email="columns"),
+            Rules(listed=True),
+            IN_LINES,
+            CLOSED,
+            None,
+        )
+        for step in (
+            ("change_rules", Rules()),
+            ("exchange_fails",),
+            ("make", "files"),
+            ("change_rules", change) if change else ("invalidate",),
+            ("exchange_returns",),
+            ("retry", "script"),
+            ("fetch", "files"),
+        )
+    ),
+    ("change_rules", Rules(approval=True)),
+    ("make", "files"),
+    ("fetch", "files"),
+    ("approve",),
+    ("retry", "script", True),
+    ("fetch", "files", True),
+]
+"""One deployment with a study begins with each way in which a copy can be late."""
+IN_ENGINES = [
+    *(
+        ("make", name)
+        for name in ("query", "from_query", "script_query", "delta", "from_delta", "spark")
+        if name in ASSET_VARIANTS
+    ),
+    ("change_rules", Rules()),
+    ("make", "in_engine"),
+    ("make", "from_in_engine"),
+    ("change_rules", Rules(email="rule")),
+    *(("make", name) for name in ("in_engine", "delta", "query")),
+    ("prune_lake",),
+    ("make", "from_delta"),
+    ("replace_analyzed",),
+    ("change_rules", Rules()),
+    ("make", "files"),
+    ("change_rules", IN_LINES),
+    ("query", "files", "all"),
+    ("make", "files"),
+    ("query", "files", "all"),
+    ("make", "query"),
+    ("change_rules", Rules(email="rule", pseudonym="name")),
+    *RENAMING,
+]
+"""Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
+
+
+class Clinic(RuleBasedStateMachine):
+    """It has one rule, because Hypothesis leaves out many of several rules in each example, and CI has time for one."""
+
+    def __init__(self, coalitions, findings, done):
+        super().__init__()
+        self.stack, self.episodes = (
+            ExitStack(),
+            st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1)),
+        )
+        self.operations = Operations(
+            self.stack.enter_context(create_short_temp_dir()), coalitions, findings, done
+        )
+        self.opening = (
+            []
+            if done
+            else [*IN_ENGINES, *EXPORTS]
+            if coalitions == 1
+            else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *SHARING, *LATE_COPIES]
+        )
+        self.stack.callback(self.operations.at.close)
+
+    @rule(data=st.data())
+    def episode(self, data):
+        for operation in data.draw(self.episodes):
+            if not self.operations.oracle.trail:
+                self.operations.do("begin")
+                for opening_operation in self.opening:
+                    self.operations.do(*opening_operation)
+            self.operations.do(*operation)
+
+    def teardown(self):
+        with self.stack:
+            if self.operations.oracle.trail:
+                if STUDY in self.operations.at.coalitions:
+                    # It comes last, because most ways of writing are refused under its rule.
+                    self.operations.do("settle")
+                    self.operations.do("end_period")
+                    self.operations.do("approve_results")
+                self.operations.do("report")
+                self.operations.do("end")
+                if STUDY in self.operations.at.coalitions:
+                    # The other operations read the stores without Comity.
+                    self.operations.do("settle")
+                    self.operations.do("seal")
+                    self.operations.do("carry")
+                    self.operations.do("withdraw_crossing")
+
+
+@pytest.mark.parametrize("coalitions", [1, 2])
+def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
+    options = settings(
+        max_examples=2,
+        stateful_step_count=40 if thorough else 16,
+        phases=[Phase.generate],
+        database=None,
+        suppress_health_check=list(HealthCheck),
+    )
+    for number in itertools.count(int(os.environ.get("COMITY_SEED", "1"))):
+        machine = seed(1000 * coalitions + number)(lambda: Clinic(coalitions, findings, done))
+        run_state_machine_as_test(machine, settings=options)
+        if time.monotonic() > ends:
+            break
+    print(f"last seed {number}; done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    assert not findings, format_findings(findings)
+    assert done.total() > 10
+    assert done["end"]
+    assert coalitions == 1 or min(done["fetch"], done["shared file"]) >= len(SHARED_VARIANTS)
+    assert (
+        done["pool"] == done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1
+        or thorough
+    )
+    assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
+    assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"] and done["rename export"])
