@@ -52,11 +52,11 @@ def names_switch(node):
         "if THOROUGH:\n def test_it(): ...",
     ],
 )
-def test_each_way_to_leave_a_test_out_is_noticed(text):
+def test_detects_tests_gated_on_thorough_mode(text):
     assert list(gates(text))
 
 
-def test_further_seeds_are_allowed():
+def test_thorough_mode_may_add_seeds():
     text = """
 FURTHER = pytest.mark.thorough("")
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=FURTHER)])
@@ -67,14 +67,14 @@ def test_seeds(seed, thorough):
     assert list(gates(text)) == []
 
 
-def test_no_test_or_fixture_needs_the_switch():
+def test_no_test_or_fixture_requires_thorough_mode():
     paths = [path for path in TESTS.rglob("*.py") if path.relative_to(TESTS).parts[0] not in EXEMPT]
     texts = {path: path.read_text(encoding="utf-8") for path in paths}
     switched = {path: text for path, text in texts.items() if "thorough" in text.lower()}
     assert [f"{path}:{line}" for path, text in switched.items() for line in gates(text)] == []
 
 
-def test_each_matrix_has_a_case_in_ci(request):
+def test_every_parametrized_test_has_case_in_ci(request):
     """It sees the collected tests, and so all of them in CI. A choice of cases says nothing about their matrix."""
     if request.config.option.markexpr or request.config.option.keyword:
         pytest.skip("some cases are deselected")
@@ -83,7 +83,7 @@ def test_each_matrix_has_a_case_in_ci(request):
     assert [item.nodeid for item in items if (item.path, item.originalname) not in in_ci] == []
 
 
-def test_ci_runs_every_test_of_a_threat():
+def test_ci_runs_every_threat_test():
     groups = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
     named = {name for group in groups.values() for threat in group for name in threat["tests"]}
     texts = [path.read_text(encoding="utf-8") for path in (TESTS / "neighbours").glob("test_*.py")]
@@ -94,5 +94,5 @@ def test_ci_runs_every_test_of_a_threat():
     assert sorted(named.intersection(re.findall(r"def (test_\w+)\(", "".join(texts)))) == []
 
 
-def test_ci_runs_the_whole_contract_of_outputs():
+def test_ci_runs_all_output_contract_cases():
     assert "thorough" not in (TESTS / "test_output_contract.py").read_text(encoding="utf-8").lower()

@@ -129,7 +129,7 @@ OF_TESTS: Final = (mocks, sleeps)
 
 
 @pytest.mark.slow
-def test_every_file_keeps_the_rules() -> None:
+def test_every_file_follows_conventions() -> None:
     files = all_python_files()
     assert len(files) > 100
     assert [problem for path in files for problem in broken(path)] == []
@@ -150,17 +150,17 @@ def test_every_file_keeps_the_rules() -> None:
         (sleeps, "from time import sleep"),
     ],
 )
-def test_a_planted_breach_is_found(rule: Rule, breach: str) -> None:
+def test_each_rule_detects_deliberate_violation(rule: Rule, breach: str) -> None:
     assert len(list(rule(nodes_of(breach)))) == 1
 
 
 @pytest.mark.parametrize("allowed", ["trio.sleep_forever()", "trio.testing.wait_all_tasks_blocked()"])
-def test_waiting_without_a_time_is_allowed(allowed: str) -> None:
+def test_sleep_rule_allows_untimed_waits(allowed: str) -> None:
     assert list(sleeps(nodes_of(allowed))) == []
 
 
 @pytest.mark.slow
-def test_module_names_say_what_is_inside() -> None:
+def test_no_module_has_generic_name() -> None:
     paths = [path.relative_to(ROOT) for path in all_python_files()]
     assert [str(path) for path in paths if NAMES_BANNED & {*path.parent.parts, path.stem}] == []
 
@@ -186,7 +186,7 @@ def circle_in(sources: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_no_files_import_each_other_in_a_circle() -> None:
+def test_no_circular_imports() -> None:
     sources = {
         ".".join(("comity", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__"): text
         for path in python_files(*ROOMS)
@@ -196,7 +196,7 @@ def test_no_files_import_each_other_in_a_circle() -> None:
     assert circle_in(sources) == []
 
 
-def test_a_circle_is_found() -> None:
+def test_detects_circular_import() -> None:
     sources = {
         "p.a": "from p.b import B",
         "p.b": "def f():\n    from p import c",
@@ -251,7 +251,7 @@ def test_links_between_documents_resolve() -> None:
 
 
 @pytest.mark.slow
-def test_nobody_is_told_to_install_comity_from_an_index() -> None:
+def test_no_text_suggests_installing_comity_from_package_index() -> None:
     """It is on none, so the package of this name could be anybody's."""
     pages = [
         ROOT / "README.md",
@@ -264,7 +264,7 @@ def test_nobody_is_told_to_install_comity_from_an_index() -> None:
     assert found == []
 
 
-def test_a_dead_link_is_found() -> None:
+def test_detects_broken_link() -> None:
     page = ROOT / "CONTRIBUTING.md"
     text = "[a](LICENSE) [b](absent.md) [c](CHANGELOG.md#absent) [d](https://example.org) `[e](f)`"
     problems = [problem.split(":")[0] for problem in dead_links(page, text)]
@@ -289,13 +289,13 @@ def bare_bounds(source: str) -> list[str]:
     return bare
 
 
-def test_every_bound_has_its_reason() -> None:
+def test_every_protocol_limit_is_documented() -> None:
     source = (ROOT / "protocol/limits.py").read_text(encoding="utf-8")
     assert "DEPTH_MAX" in source
     assert bare_bounds(source) == []
 
 
-def test_a_bare_bound_is_found() -> None:
+def test_detects_undocumented_limit() -> None:
     source = '# Sizes\nA_MAX: Final = 1\nB_MAX: Final = 2\n\nC_MAX = 3\nD_MAX: Final = 4\n"""Why."""\n'
     assert bare_bounds(source) == ["C_MAX"]
 
@@ -333,17 +333,17 @@ def holds_float(part: object, seen: set[int]) -> bool:
 
 
 @pytest.mark.slow
-def test_no_form_holds_a_float() -> None:
+def test_protocol_structs_have_no_float_fields() -> None:
     structs = protocol_structs()
     assert structs
     assert [s.__qualname__ for s in structs if holds_float(msgspec.inspect.type_info(s), set())] == []
 
 
-def test_forms_are_frozen() -> None:
+def test_protocol_structs_are_frozen() -> None:
     assert [s.__qualname__ for s in protocol_structs() if not s.__struct_config__.frozen] == []
 
 
-def test_a_float_deep_inside_is_found() -> None:
+def test_detects_deeply_nested_float_field() -> None:
     inner: Any = msgspec.defstruct("inner", [("weights", dict[str, list[float | int]])])
     outer: Any = msgspec.defstruct("outer", [("number", int), ("inner", inner | None)])
     assert holds_float(msgspec.inspect.type_info(outer), set())

@@ -252,7 +252,7 @@ class Clinic(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
-def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkeypatch):
+def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough, monkeypatch):
     use_forked_dbt(monkeypatch)
     findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
     options = settings(

@@ -69,7 +69,7 @@ def test_partners_example_sends_no_pii_to_the_institute():
 
 
 @pytest.mark.slow
-def test_pooled_query_example_matches_the_rows_and_hides_the_small_group():
+def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
     days = [
         int(row["days"])
         for site in ("north", "south")

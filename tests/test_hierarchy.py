@@ -19,7 +19,7 @@ from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, MemoryCoalit
 pytestmark = pytest.mark.slow
 
 
-def test_one_result_is_pooled_over_three_levels_and_a_leaf_costs_the_same():
+def test_pooling_over_three_levels_does_not_increase_leaf_cost():
     alone, whole = Hierarchy((7,)), Hierarchy((7, 2, 2))
     for hierarchy in (alone, whole):
         hierarchy.pool_results()
@@ -29,7 +29,7 @@ def test_one_result_is_pooled_over_three_levels_and_a_leaf_costs_the_same():
     assert alone.get_first_leaf_costs() == whole.get_first_leaf_costs()
 
 
-def test_the_first_leaf_of_the_benchmark_verifies_despite_its_liars_and_lost_messages():
+def test_leaf_result_verifies_despite_dishonest_members_and_lost_messages():
     leaf = Hierarchy((LEAF_MEMBERS,))
     leaf.pool_results()
     assert leaf.measure_bundle_verification(1)[0]
@@ -51,13 +51,13 @@ def border_above(lower):
     return CarrierMember(lower, create_upper_coalition((NORTH, INSTITUTE), build_recognition(lower)), NORTH)
 
 
-def test_a_member_that_lacks_a_thousand_partitions_gets_them_and_signs():
+def test_member_fetches_1000_missing_partitions_and_signs_voucher():
     border = border_above(MemoryCoalition((NORTH, SOUTH, BOARD), edition=Edition.FOURTH))
     _, wanted = border.build_crossing(*partitions(border.lower, NORTH, "plain/days", 1_000))
     assert border.run_carrier_round(wanted)
 
 
-def test_the_partitions_of_one_step_cross_a_second_border_in_linear_time():
+def test_second_cross_coalition_transfer_scales_linearly_with_partitions():
     def calls(count):
         first = border_above(MemoryCoalition((NORTH,), edition=Edition.FOURTH))
         second = border_above(first.upper)

@@ -60,7 +60,7 @@ def has_anchor(page: str, anchor: str) -> bool:
 
 
 @pytest.mark.slow
-def test_the_reference_is_what_the_code_gives() -> None:
+def test_generated_reference_is_up_to_date() -> None:
     pages = reference.generate_all_pages()
     outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
     assert outdated == [], "run scripts/docs --write"
@@ -68,13 +68,13 @@ def test_the_reference_is_what_the_code_gives() -> None:
     assert set((DOCS / "reference").iterdir()) <= pages.keys()
 
 
-def test_the_navigation_has_every_page() -> None:
+def test_navigation_lists_every_page() -> None:
     listed = re.findall(r" (\S+\.md)$", NAVIGATION, re.MULTILINE)
     pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]
     assert sorted(listed) == sorted(pages)
 
 
-def test_addresses_that_releases_name_lead_somewhere() -> None:
+def test_pages_linked_from_released_versions_exist_or_redirect() -> None:
     moved = [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").is_file()]
     assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
 
@@ -85,7 +85,7 @@ def test_anchors_linked_from_released_versions_exist(page: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_product_names_only_pages_and_headings_of_today() -> None:
+def test_code_links_only_to_existing_pages_and_headings() -> None:
     folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
     named = {
@@ -100,7 +100,7 @@ def test_the_product_names_only_pages_and_headings_of_today() -> None:
         assert not heading or has_anchor(name, heading), f"{name}#{heading}"
 
 
-def test_the_manual_keeps_no_diary() -> None:
+def test_manual_contains_no_development_notes_or_commit_hashes() -> None:
     for name in count_words(ROOT):
         prose = re.sub(r"```.*?```", "", (ROOT / name).read_text(encoding="utf-8"), flags=re.DOTALL)
         assert DIARY.findall(prose) == [], name
@@ -116,7 +116,7 @@ def copy(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("link", ["absent.md", "index.md#absent"])
-def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
+def test_broken_link_fails_site_build(copy: Path, link: str) -> None:
     settings = copy / "mkdocs.yml"
     settings.write_text(settings.read_text().partition("\nnav:")[0])
     (copy / "docs").mkdir()
@@ -127,7 +127,7 @@ def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
 @pytest.mark.parametrize(
     ("idle_builds", "failure"), [(1, None), (9, "These pages are missing from the built site: index.md")]
 )
-def test_a_build_that_saw_no_page_is_repeated(tmp_path, monkeypatch, idle_builds, failure) -> None:
+def test_site_build_is_retried_when_pages_are_missing(tmp_path, monkeypatch, idle_builds, failure) -> None:
     generator = tmp_path / "generator"
     generator.write_text(
         f"#!/bin/sh\necho >>builds\n[ $(wc -l <builds) -le {idle_builds} ] || (mkdir site && touch site/index.html)\n"
@@ -140,7 +140,7 @@ def test_a_build_that_saw_no_page_is_repeated(tmp_path, monkeypatch, idle_builds
 
 
 @pytest.mark.slow
-async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path) -> None:
+async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
     assert "../troubleshooting.html#no-quorum" in (copy / "site/runbooks/no-quorum.html").read_text()

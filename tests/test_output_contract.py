@@ -443,7 +443,7 @@ def clinic(tmp_path_factory):
     ("case", "way"),
     [(name, way) for name, case in CASES.items() for way in APPENDING + REPLACING * (not case.older)],
 )
-def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way):
+def test_every_write_path_produces_same_values_and_classes_or_same_refusal(clinic, case, way):
     permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
     assert clinic.outcome(case, way) == (permitted, CASES[case].classes)
 
@@ -451,5 +451,5 @@ def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, ca
 @pytest.mark.xdist_group("spark")
 @pytest.mark.parametrize("way", IN_SPARK)
 @pytest.mark.parametrize("case", [name for name, case in EXPORTS.items() if not case.older])
-def test_the_locks_of_an_export_hold_in_spark(clinic, case, way):
+def test_export_safeguards_are_enforced_in_spark(clinic, case, way):
     assert clinic.outcome(case, way) == (CASES[case].permitted, CASES[case].classes)

@@ -96,7 +96,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     return Installation(only(place / "dist", "*.tar.gz"), wheel, place / "venv/bin", elsewhere)
 
 
-def test_the_wheel_has_every_module_under_one_name(installation: Installation) -> None:
+def test_wheel_contains_every_module_under_comity_package(installation: Installation) -> None:
     names = set(zipfile.ZipFile(installation.wheel).namelist())
     assert {name.split("/")[0].split("-")[0] for name in names} == {"comity"}
     ours = {f"comity/{p.relative_to(ROOT)}" for room in ROOMS for p in (ROOT / room).rglob("*.py")}
@@ -108,7 +108,7 @@ def test_the_wheel_has_every_module_under_one_name(installation: Installation) -
     assert ours | {"comity/__init__.py", "comity/py.typed"} <= names
 
 
-def test_a_module_that_was_deleted_since_an_earlier_build_is_not_installed() -> None:
+def test_stale_module_from_earlier_build_is_removed() -> None:
     left = ROOT / "build/lib/comity/deleted_since.py"
     left.parent.mkdir(parents=True, exist_ok=True)
     left.touch()
@@ -116,7 +116,7 @@ def test_a_module_that_was_deleted_since_an_earlier_build_is_not_installed() -> 
     assert not left.exists()
 
 
-def test_licence_and_readme_travel(installation: Installation) -> None:
+def test_distributions_include_license_and_sdist_includes_readme(installation: Installation) -> None:
     wheel = [name.rpartition("/")[2] for name in zipfile.ZipFile(installation.wheel).namelist()]
     with tarfile.open(installation.sdist) as archive:
         sdist = [name.rpartition("/")[2] for name in archive.getnames()]
@@ -124,7 +124,7 @@ def test_licence_and_readme_travel(installation: Installation) -> None:
     assert {"LICENSE", "README.md", "pyproject.toml"} <= set(sdist)
 
 
-def test_words_and_judgement_need_no_extra(installation: Installation) -> None:
+def test_protocol_and_attestation_import_without_extras(installation: Installation) -> None:
     """All of protocol and attestation imports without extras, and nothing that belongs to one is there."""
     program = f"""
 import importlib, importlib.util, json, pkgutil
@@ -149,11 +149,11 @@ print(json.dumps({{"file": comity.__file__, "imported": imported, "present": pre
     assert expected <= set(said["imported"])
 
 
-def test_the_client_needs_no_extra(installation: Installation) -> None:
+def test_client_imports_without_extras(installation: Installation) -> None:
     installation.run("python", "-c", "import comity.node.client")
 
 
-def test_help_answers_at_once(installation: Installation) -> None:
+def test_cli_help_starts_quickly(installation: Installation) -> None:
     """It costs little more than what draws it, by turns in one run: a machine of another speed changes both."""
     assert "Usage" in installation.run("comity", "--help")
     ratios = (
@@ -164,7 +164,7 @@ def test_help_answers_at_once(installation: Installation) -> None:
     assert any(ratio < HELP_FLOORS_MAX for ratio in ratios)
 
 
-def test_a_missing_extra_is_named(installation: Installation) -> None:
+def test_import_error_reports_missing_extra(installation: Installation) -> None:
     program = "import comity\ntry: comity.step\nexcept ImportError as error: print(error)"
     assert "comity[tables]" in installation.run("python", "-c", program)
 
@@ -172,7 +172,7 @@ def test_a_missing_extra_is_named(installation: Installation) -> None:
 # The extra `tables`
 
 
-def test_the_extra_dagster_has_all_of_tables() -> None:
+def test_dagster_extra_includes_tables_extra() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert set(extras["tables"]) < set(extras["dagster"])
 
@@ -211,7 +211,7 @@ shutil.copy(os.environ["COMITY_INPUT_EXPORT"], os.environ["COMITY_OUTPUT_AGAIN"]
 """
 
 
-def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
+def test_python_example_runs_without_dagster_on_local_and_production_nodes(terminal: Terminal) -> None:
     example = (ROOT / "docs/python.md").read_text().partition("## How a step runs")[0]
     for step in iter_page_steps(example):
         if isinstance(step, DocumentedFile):

@@ -32,7 +32,7 @@ def module_of(path: Path) -> ModuleType:
 
 
 @pytest.mark.parametrize("arguments", [[], ["no_such_benchmark"], ["decide_node"]])
-def test_bench_names_what_there_is(arguments: list[str]) -> None:
+def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> None:
     done = subprocess.run(
         [str(ROOT / "scripts/bench"), *arguments], capture_output=True, text=True, check=False
     )
@@ -66,7 +66,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["-h"], ["--all", "--help"]])
-def test_the_help_of_the_demo_installs_nothing(tmp_path: Path, arguments: list[str]) -> None:
+def test_demo_help_lists_all_options_without_installing(tmp_path: Path, arguments: list[str]) -> None:
     # The copy lacks the script that installs.
     (copy := tmp_path / "demo").write_text((ROOT / "scripts/demo").read_text())
     text = subprocess.check_output(["bash", str(copy), *arguments], text=True)
@@ -105,7 +105,7 @@ def used_by(folder: Path, beside: Path | None = None) -> set[str]:
     ("script", "folders", "beside"),
     [("bench", ["benches"], ROOT / "tests/support"), ("demo", ["demo_main"], None)],
 )
-def test_a_script_has_installed_what_its_programs_use(
+def test_script_installs_dependencies_of_its_programs(
     script: str, folders: list[str], beside: Path | None
 ) -> None:
     used = {name for folder in folders for name in used_by(ROOT / "scripts" / folder, beside)}
@@ -135,12 +135,12 @@ def venv_for(wish: str, **more: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(("wish", "venv"), [("", ".venv"), (sys.executable, f".venv-{HERE}")])
-def test_each_python_that_is_asked_for_has_its_own_environment(wish: str, venv: str) -> None:
+def test_each_requested_python_gets_separate_venv(wish: str, venv: str) -> None:
     assert venv_for(wish).stdout == venv
 
 
 @pytest.mark.slow
-def test_a_version_finds_what_pyenv_has_behind_a_shim_that_does_not_run(tmp_path: Path) -> None:
+def test_finds_pyenv_python_behind_broken_shim(tmp_path: Path) -> None:
     shim = tmp_path / "shims" / f"python{HERE}"
     python = tmp_path / "versions" / f"{HERE}.0" / "bin/python"
     for program, then in ((shim, "exit 127"), (python, f'exec "{sys.executable}" "$@"')):
@@ -153,13 +153,13 @@ def test_a_version_finds_what_pyenv_has_behind_a_shim_that_does_not_run(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wish", ["3.9", "/no/such/python"])
-def test_a_python_that_is_not_there_is_not_replaced_by_another(wish: str) -> None:
+def test_unavailable_python_fails_without_fallback(wish: str) -> None:
     done = venv_for(wish)
     assert (done.returncode, done.stdout) == (1, "")
     assert f"COMITY_PYTHON={wish}: no Python 3.11 to 3.13" in done.stderr
 
 
-def test_no_script_names_the_environment_itself() -> None:
+def test_no_script_hardcodes_venv_path() -> None:
     naming = [
         path for path in (ROOT / "scripts").glob("[!.]*") if path.is_file() and ".venv/" in path.read_text()
     ]
@@ -176,7 +176,7 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     return module
 
 
-def test_uv_is_told_what_pip_is_told(bare: ModuleType) -> None:
+def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
     told = bare.uv_variables(
         {
             "index-url": "https://index.example/simple",
@@ -194,25 +194,27 @@ def test_uv_is_told_what_pip_is_told(bare: ModuleType) -> None:
     }
 
 
-def test_what_uv_is_told_by_its_own_means_stays(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_uv_variables_are_not_overridden(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UV_INDEX_URL", "https://mine.example/simple")
     monkeypatch.setenv("SSL_CERT_FILE", "/mine.pem")
     assert bare.uv_variables({"index-url": "https://index.example/simple", "cert": "/c.pem"}) == {}
 
 
-def test_a_file_of_uv_stays_too(bare: ModuleType, tmp_path: Path) -> None:
+def test_uv_config_file_is_not_overridden(bare: ModuleType, tmp_path: Path) -> None:
     (tmp_path / "uv").mkdir()
     (tmp_path / "uv/uv.toml").touch()
     assert bare.uv_variables({"index-url": "https://index.example/simple"}) == {}
 
 
 @pytest.mark.slow
-def test_pip_variables_are_stronger_than_its_files(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pip_environment_variables_override_config_files(
+    bare: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", "https://variable.example/simple")
     assert bare.pip_settings()["index-url"] == "https://variable.example/simple"
 
 
-def test_each_requirement_has_a_tested_version_and_no_index_is_named():
+def test_pins_cover_every_requirement_and_contain_no_index_url():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lists = project["project"]["optional-dependencies"] | project["dependency-groups"]
     text = "".join(path.read_text() for path in ROOT.glob("scripts/tested_versions/*.txt"))
@@ -248,7 +250,7 @@ def install_sample(tmp_path, pin):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
-def test_the_tested_version_is_installed_unless_the_index_lacks_it(tmp_path, tested, installed):
+def test_installs_pinned_version_unless_missing_from_index(tmp_path, tested, installed):
     done = install_sample(tmp_path, f"sample=={tested}")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "to" / f"sample-{installed}.dist-info").is_dir()

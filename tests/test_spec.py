@@ -237,13 +237,13 @@ def codes_in_page(text: str) -> Codes:
 
 
 @pytest.mark.slow
-def test_the_code_uses_codes_of_every_family() -> None:
+def test_source_uses_reason_codes_from_every_family() -> None:
     assert {family for _, family in CALLS.values()} == set(codes_in_code())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", sorted({family for _, family in CALLS.values()}))
-def test_codes_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
+def test_reason_codes_in_source_match_spec(family: str) -> None:
     page = codes_in_page((SPEC / "causes.md").read_text(encoding="utf-8"))
     code = codes_in_code()
     assert sorted(code[family] - page.get(family, set())) == [], "used, and not in docs/spec/causes.md"
@@ -252,7 +252,7 @@ def test_codes_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", [CAUSES, NEEDS])
-def test_parameters_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
+def test_reason_code_parameters_in_source_match_spec(family: str) -> None:
     """`name` where every call gives it, (`name`) where some do."""
     section = (
         (SPEC / "causes.md")
@@ -275,14 +275,14 @@ def test_parameters_of_the_code_and_of_the_page_are_the_same(family: str) -> Non
 
 
 @pytest.mark.slow
-def test_no_code_stands_twice_in_a_table() -> None:
+def test_spec_tables_have_no_duplicate_reason_codes() -> None:
     text = (SPEC / "causes.md").read_text(encoding="utf-8")
     for section in re.split(r"^## ", text, flags=re.MULTILINE)[1:]:
         codes = re.findall(r"^\| `([a-z][a-z0-9_]*)`", section, re.MULTILINE)
         assert sorted(set(codes)) == sorted(codes)
 
 
-def test_reasons_of_approvals_are_in_the_page() -> None:
+def test_approval_not_counted_reasons_are_documented() -> None:
     """The values of `reason` in `approval_not_counted` are stable too."""
     tree = ast.parse((ROOT / "attestation/evaluation/approvals.py").read_text(encoding="utf-8"))
     function = next(n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef) and n.name == "_approver")
@@ -296,7 +296,7 @@ def test_reasons_of_approvals_are_in_the_page() -> None:
     assert [reason for reason in sorted(map(str, said)) if f"| `{reason}` |" not in page] == []
 
 
-def test_reasons_of_striking_are_in_the_page() -> None:
+def test_input_struck_reasons_are_documented() -> None:
     """The values of `reason` in `input_struck`."""
     tree = ast.parse((ROOT / "attestation/evaluation/adverse.py").read_text(encoding="utf-8"))
     said = {
@@ -353,7 +353,7 @@ def python_files() -> list[Path]:
 
 
 @pytest.mark.slow
-def test_references_from_code_resolve() -> None:
+def test_spec_references_in_source_resolve() -> None:
     problems: list[str] = []
     seen = 0
     for path in python_files():
@@ -387,7 +387,7 @@ def test_references_between_pages_resolve() -> None:
     assert problems == []
 
 
-def test_a_dead_reference_is_found() -> None:
+def test_detects_broken_spec_reference() -> None:
     text = "docs/spec/decision.md sections 1, 2 and 99.\n# docs/spec/absent.md\n# docs/spec/judgement.md\n# step 8."
     found = [dead_reference(*reference) for reference in references(text)]
     assert found == ["docs/spec/decision.md has no section 99", "docs/spec/absent.md does not exist", None]
@@ -407,7 +407,7 @@ def written_values(name: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_limits_in_pages_are_those_of_the_code() -> None:
+def test_documented_limits_match_source() -> None:
     """A row of a table of limits names one or more limits, and gives a value for each."""
     problems: list[str] = []
     seen = 0
@@ -430,7 +430,7 @@ def test_limits_in_pages_are_those_of_the_code() -> None:
 
 
 @pytest.mark.slow
-def test_threats_are_shown_by_tests_that_exist() -> None:
+def test_every_threat_references_existing_tests() -> None:
     groups = tomllib.loads((ROOT / "tests/threats.toml").read_text(encoding="utf-8"))
     threats = [threat for group in groups.values() for threat in group]
     assert [threat["threat"] for threat in threats if not (threat["holds"] and threat["tests"])] == []
@@ -446,7 +446,7 @@ def test_threats_are_shown_by_tests_that_exist() -> None:
     assert sorted(named - there) == []
 
 
-def test_files_and_functions_of_the_stages_are_there() -> None:
+def test_paths_and_functions_in_architecture_doc_exist() -> None:
     """Each file and folder of the map exists. A row of the stages names functions and the files that hold them."""
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
     paths = set(re.findall(r"`((?:[a-z_]+/)+(?:\w+\.\w+)?)`", text))
@@ -465,7 +465,7 @@ def test_files_and_functions_of_the_stages_are_there() -> None:
 # Examples
 
 
-def test_example_frames_are_what_is_sent() -> None:
+def test_example_frames_match_wire_encoding() -> None:
     page = (SPEC / "peer.md").read_text(encoding="utf-8").partition("## Example")[2].partition("\n## ")[0]
     lines = re.findall(r"^ {4,}([0-9a-f]{2}(?: [0-9a-f]{2})*)(?= {2}|$)", page, re.MULTILINE)
     feed, *request, failure = [bytes.fromhex(line) for line in lines]
@@ -474,7 +474,7 @@ def test_example_frames_are_what_is_sent() -> None:
     assert framing.encode_frame(framing.Frame(framing.FrameKind.FAILURE, 7, b"busy")) == failure
 
 
-def test_example_notice_is_what_is_gossiped() -> None:
+def test_example_notice_matches_gossip_encoding() -> None:
     page = (SPEC / "peer.md").read_text(encoding="utf-8").partition("A notice with")[2].partition("\n## ")[0]
     written = bytes.fromhex("".join(re.findall(r"^ {4}([0-9a-f ]+)$", page, re.MULTILINE)))
     head = PartitionHead("clinic-north.example/released", 3, b"\x22" * 32)
@@ -483,7 +483,7 @@ def test_example_notice_is_what_is_gossiped() -> None:
     assert decode_notice(written) == notice
 
 
-def test_example_roots_have_the_fingerprint_of_the_page() -> None:
+def test_example_roots_match_documented_fingerprint() -> None:
     page = (SPEC / "bundle.md").read_text(encoding="utf-8")
     written = re.search(r"^    name = .+?\n\n", page, re.MULTILINE | re.DOTALL)
     assert written is not None
@@ -491,7 +491,7 @@ def test_example_roots_have_the_fingerprint_of_the_page() -> None:
     assert f"`{compute_roots_fingerprint(roots).hex()}`" in page
 
 
-def test_example_decision_and_bundle_are_those_of_the_story() -> None:
+def test_example_decision_and_bundle_match_pooled_scenario() -> None:
     """Ids, numbers and sizes of the examples; what a decision says is told by other tests."""
     story = PooledScenario.build()
     bundle = story.export_lineage_bundle()
@@ -532,7 +532,7 @@ def _intent(held: RecordSet, permit: Permit) -> Intent:
     return record.body
 
 
-def test_example_weight_is_right() -> None:
+def test_example_weight_matches_computed_weight() -> None:
     page = (SPEC / "weighting.md").read_text(encoding="utf-8")
     weights = re.search(r"weights, ascending +([0-9, ]+)$", page, re.MULTILINE)
     total = re.search(r"weight +1000000 - [0-9]+ = ([0-9]+)$", page, re.MULTILINE)
@@ -550,7 +550,7 @@ def commands_of(command: object, name: str) -> Iterator[str]:
         yield from commands_of(inner, f"{name} {inner_name}")
 
 
-def test_commands_that_mend_exist() -> None:
+def test_commands_suggested_for_causes_exist() -> None:
     text = (SPEC / "causes.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(comity [a-z-]+(?: [a-z-]+)?)`", text))
     assert named

@@ -100,7 +100,7 @@ defs = govern(
 """
 
 
-def test_a_table_may_have_the_names_of_its_columns_in_capitals(tmp_path: Path) -> None:
+def test_adoption_matches_column_names_case_insensitively(tmp_path: Path) -> None:
     (tmp_path / "visits.csv").write_text("ID,Day\n1,2\n")
     project = tmp_path / "definitions.py"
     project.write_text(
@@ -118,7 +118,7 @@ def test_a_table_may_have_the_names_of_its_columns_in_capitals(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_assets_for_different_purposes_have_a_statement_each(tmp_path: Path) -> None:
+def test_adoption_submits_one_step_per_purpose(tmp_path: Path) -> None:
     (tmp_path / "some.csv").write_text("n\n1\n")
     project = tmp_path / "definitions.py"
     with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
@@ -153,7 +153,7 @@ def runner(project: Path) -> Callable[..., Awaitable[dg.ExecuteInProcessResult]]
 
 
 @pytest.mark.slow
-async def test_data_of_before_enter_lineage_and_are_read(
+async def test_adopted_data_enters_lineage_and_is_readable(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))

@@ -48,7 +48,9 @@ def type_here(command: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_audit_mode_walkthrough_ends_in_enforcement(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(place)
     (place / "dagster").mkdir()
     (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
@@ -72,7 +74,7 @@ async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytes
         assert "restrict" in await typed("comity why partner_export --json")
 
 
-def test_a_node_can_begin_in_audit_mode(place: Path) -> None:
+def test_node_can_be_initialized_in_audit_mode(place: Path) -> None:
     run_comity(
         "node", "init", "--member", "clinic.example", "--listen", "127.0.0.1:0", "--observe", place / "node"
     )

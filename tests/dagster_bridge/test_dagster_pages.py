@@ -18,9 +18,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGES = ("dagster.md", "dagster-reference.md", "stores.md")
 
 
-def test_the_assets_of_the_pages_run_in_the_example_project(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_documented_assets_run_in_example_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
     blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
     all_assets = "defs = govern(dg.Definitions(assets=[patients, long_stays, letters, days], jobs=[billing]))"

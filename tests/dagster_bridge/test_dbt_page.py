@@ -66,7 +66,7 @@ def take_run(port: int, file: Path) -> None:
         browser.close()
 
 
-def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
+def test_dbt_walkthrough_governs_existing_project(place: Path) -> None:
     (webserver,) = find_free_ports(1)
     (place / "dagster").mkdir()
     terminal = QuickTerminal(place)

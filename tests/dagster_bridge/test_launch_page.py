@@ -26,7 +26,7 @@ BEFORE = (
 )
 
 
-def test_a_person_launches_a_run_through_the_gate(place: Path) -> None:
+def test_launch_walkthrough_starts_run_through_gate(place: Path) -> None:
     (port,) = find_free_ports(1)
     (place / "definitions.py").write_text(read_example_definitions())
     terminal = QuickTerminal(place)

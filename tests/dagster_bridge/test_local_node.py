@@ -142,7 +142,7 @@ def errors(result: dg.ExecuteInProcessResult) -> str:
     return "\n".join(str(each.step_failure_data.error) for each in result.all_events if each.is_step_failure)
 
 
-def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
+def test_project_without_policy_runs_unchanged_in_audit_mode(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(project).success
@@ -155,7 +155,7 @@ def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
 
 
 @pytest.mark.slow
-def test_preview_without_rules_does_not_write_to_productions_store(
+def test_preview_without_policy_does_not_write_to_production_store(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
@@ -164,7 +164,7 @@ def test_preview_without_rules_does_not_write_to_productions_store(
 
 
 @pytest.mark.slow
-def test_with_rules_a_developer_sees_what_production_would_withhold(project: Path) -> None:
+def test_local_node_enforces_policy_without_touching_production(project: Path) -> None:
     write_rules(project)
     first = run(project)
     assert made(first) == {"released", "counted"}
@@ -236,7 +236,7 @@ def write_sample(project: Path, member: str) -> None:
     (project / "comity" / "samples" / member / "released.csv").write_text("days\n7\n")
 
 
-def test_a_project_with_partners_loads_and_starts_no_node(
+def test_project_with_partner_assets_loads_without_starting_node(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     defs = with_partners(project)
@@ -250,7 +250,7 @@ def test_a_project_with_partners_loads_and_starts_no_node(
 
 
 @pytest.mark.slow
-def test_steps_read_samples_of_partners_assets_under_rules_only(project: Path) -> None:
+def test_partner_sample_data_is_readable_only_with_policy(project: Path) -> None:
     write_sample(project, "south.example")
     # Without rules the results lie in their real place, where made-up rows must not get.
     observed = run_with_partners(project)
@@ -268,7 +268,7 @@ def test_steps_read_samples_of_partners_assets_under_rules_only(project: Path) -
     assert not list((project / "data").glob("pooled*"))
 
 
-def test_an_io_manager_of_one_asset_does_not_stop_the_project_from_loading(project: Path) -> None:
+def test_project_with_per_asset_io_manager_loads(project: Path) -> None:
     write_rules(project)
     store = Kept(place=str(project))
     alone = dg.asset(name="alone", io_manager_def=store)(lambda: [1])
@@ -277,7 +277,7 @@ def test_an_io_manager_of_one_asset_does_not_stop_the_project_from_loading(proje
         dg.Definitions.validate_loadable(govern(dg.Definitions(assets), code_root=project))
 
 
-def test_rules_that_are_not_in_force_may_govern_any_asset(project: Path) -> None:
+def test_unapplied_policy_changes_treat_every_asset_as_governed(project: Path) -> None:
     write_rules(project)
     node = find_local_node_for_code(project)
     node.home.mkdir(parents=True)
@@ -292,7 +292,7 @@ def test_rules_that_are_not_in_force_may_govern_any_asset(project: Path) -> None
 
 
 @pytest.mark.slow
-def test_many_processes_start_one_node(project: Path) -> None:
+def test_concurrent_processes_start_only_one_node(project: Path) -> None:
     write_rules(project)
     names = "from pathlib import Path\nfrom comity.node.client.local_node import local_node_for\n"
     program = f"{names}local_node_for(Path({str(project)!r})).start()"
@@ -303,7 +303,7 @@ def test_many_processes_start_one_node(project: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_missing_node_is_no_sign_of_development(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_node_does_not_imply_development_mode(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(resolve_project_node(None, project, notebook=False), LocalNode)
     # A variable that its job could not fill.
     monkeypatch.setenv("COMITY_HOME", "")
@@ -325,7 +325,7 @@ def test_no_local_node_starts_in_a_launched_container() -> None:
         assert is_development({"COMITY_LOCAL": "1", variable: "set"})
 
 
-def test_the_rules_are_beside_the_code_or_above_it_in_the_repository(project: Path) -> None:
+def test_policy_is_found_in_parent_directory_only_within_repository(project: Path) -> None:
     write_rules(project)
     code = project / "src" / "pipelines"
     code.mkdir(parents=True)
@@ -335,7 +335,7 @@ def test_the_rules_are_beside_the_code_or_above_it_in_the_repository(project: Pa
 
 
 @pytest.mark.slow
-def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dagster_dev_starts_local_node_without_setup(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A project as Dagster's own command makes it, with an asset and the one line, on a machine with an empty home."""
     monkeypatch.delenv("COMITY_LOCAL")
     monkeypatch.delenv("DAGSTER_HOME", raising=False)
@@ -364,7 +364,7 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Path) -> None:
+def test_proposed_policy_drops_pii_columns_discovered_at_runtime(project: Path) -> None:
     @dg.asset
     def people() -> pd.DataFrame:
         return pd.read_csv(project / "people.csv")

@@ -85,7 +85,7 @@ def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
 @pytest.mark.parametrize(
     ("obliges", "shown"), EXAMPLES + IN_WORDS, ids=[each[0] for each in EXAMPLES + IN_WORDS]
 )
-def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> None:
+def test_obligation_produces_documented_table(obliges: str, shown: str) -> None:
     (names, *before), (_, *after) = (
         [line.split("|")[side].split() for line in shown.splitlines()] for side in (0, 1)
     )
@@ -108,7 +108,7 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
 
 
 @pytest.mark.parametrize("line", OBLIGATIONS)
-def test_a_line_becomes_the_obligation_that_the_reference_names(line: str, tmp_path: Path) -> None:
+def test_policy_setting_compiles_to_documented_obligation(line: str, tmp_path: Path) -> None:
     file = tmp_path / "policy.toml"
     file.write_text(f'[[assets]]\npattern = "*/t"\ndata_class = "outgoing"\n{line}\n')
     compiled = re.findall(r'@obliges\("(.*?)"\)([^;]*)', read_policy(file).policy.rules)
@@ -118,11 +118,11 @@ def test_a_line_becomes_the_obligation_that_the_reference_names(line: str, tmp_p
     assert [(obliges, f"/{EXTRACTS}/*/t" in rule) for obliges, rule in compiled] == expected
 
 
-def test_the_page_has_every_obligation() -> None:
+def test_page_has_example_for_every_obligation() -> None:
     assert {obliges.partition("(")[0] for obliges, _ in EXAMPLES} == set(VALUE_OBLIGATIONS)
 
 
-def test_the_strictest_obligation_wins_in_any_letter_case() -> None:
+def test_strictest_obligation_wins_regardless_of_column_case() -> None:
     assert changed("coarser(columns=X, first=3); pseudonym(columns=x); fixed(columns=X)", x=["abcd"]) == {
         "x": [None]
     }
@@ -138,7 +138,7 @@ def test_the_strictest_obligation_wins_in_any_letter_case() -> None:
             changed(two, x=["1984"])
 
 
-def test_equal_values_have_one_pseudonym_and_one_year() -> None:
+def test_equivalent_values_get_same_pseudonym_and_year() -> None:
     expected = "p_" + hmac.new(KEY, b"4711", "sha256").hexdigest()[:32]
     for same in (
         [4711, None],
@@ -156,7 +156,7 @@ def test_equal_values_have_one_pseudonym_and_one_year() -> None:
         assert "1999" not in str(caught.value)
 
 
-def test_a_class_becomes_columns_or_nothing_is_written() -> None:
+def test_write_fails_unless_obligation_columns_can_be_resolved() -> None:
     assert changed("fixed(class=identifier)", **{"id": [1], "a|b": [2], "a": [3]}) == {
         "id": [None],
         "a|b": [None],
@@ -184,13 +184,13 @@ def test_a_class_becomes_columns_or_nothing_is_written() -> None:
         ("email", ""),
     ],
 )
-def test_lint_refuses_a_pseudonym_that_can_be_guessed(column: str, better: str) -> None:
+def test_lint_rejects_guessable_pseudonym(column: str, better: str) -> None:
     assert problems(f"pseudonym(columns={column})", column) == [
         ("error", "pseudonym_guessable", better)
     ] * bool(better)
 
 
-def test_lint_finds_obligations_that_do_nothing() -> None:
+def test_lint_reports_malformed_or_ineffective_obligations() -> None:
     assert problems("pseudonym(class=quasi_identifier)", "inst")[0][1] == "pseudonym_guessable"
     for wrong in ("coarser(columns=x)", "coarser(columns=x, step=0)", "pseudonym", "only_listed(column=x)"):
         assert problems(wrong, "x") == [("error", "obligation_malformed", "")]
@@ -200,12 +200,12 @@ def test_lint_finds_obligations_that_do_nothing() -> None:
     assert problems("without_listed(column=x, list=t)", "x") == [("warning", "list_of_itself", "")]
 
 
-def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
+def test_rejects_raw_filter_list_for_pseudonymized_column() -> None:
     with pytest.raises(UnwritableError, match="Apply the list before the column is pseudonymized"):
         changed("without_listed(column=x, list=withdrawals)", **changed("pseudonym(columns=x)", x=[4712]))
 
 
-def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
+def test_rejects_pseudonymized_filter_list_for_raw_column() -> None:
     (hidden,) = changed("pseudonym(columns=x)", x=[4712])["x"]
     listed = FilterListValues(KEY, hmac.digest(KEY, hidden.encode(), "sha256")[:16], has_pseudonyms=True)
     permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
@@ -216,7 +216,7 @@ def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
         restrict_table(pa.table({"x": [4712]}), permitted)
 
 
-def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
+def test_dataframe_attrs_do_not_leak_original_values() -> None:
     frame = pd.DataFrame({"x": [4711]})
     frame.attrs["ids"] = [4711]
     table = restrict_table(frame, permit("pseudonym(columns=x)", ["x"])).table

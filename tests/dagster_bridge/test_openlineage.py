@@ -54,7 +54,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path) -> None:
+async def test_dagster_steps_report_dataset_locations_and_failures(place: Path) -> None:
     @dg.asset(key=["plain", "a"], io_manager_key="files")
     def a() -> pd.DataFrame:
         return pd.DataFrame({"n": [1]})
@@ -99,7 +99,7 @@ async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path)
 
 
 @pytest.mark.slow
-async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
+async def test_command_step_reports_output_file_and_failures(place: Path) -> None:
     async with sending(place) as (house, endpoint):
         bench = ExecWorkspace(place / "work", house.home.path)
         bench.intent.write_text(INTENT)
@@ -119,17 +119,17 @@ async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
         ("gcs://lake/data/a.csv", official.GCS("lake", "data/a.csv")),
     ],
 )
-def test_files_are_named_as_the_official_client_names_them(path: str, naming: Any) -> None:
+def test_file_dataset_names_match_official_client(path: str, naming: Any) -> None:
     assert build_file_dataset_name(path) == DatasetLocation(naming.get_namespace(), naming.get_name())
 
 
 @pytest.mark.parametrize("path", ["sftp://user:password@host/a.csv", "/data/\udcff.csv"])
-def test_other_places_are_unknown(path: str) -> None:
+def test_unsupported_path_has_no_dataset_name(path: str) -> None:
     assert build_file_dataset_name(path) is None
 
 
 @pytest.mark.parametrize("partition", ["", "2026-01-02"])
-def test_the_place_of_a_model_reaches_its_content(partition: str) -> None:
+def test_dbt_model_content_includes_dataset_location(partition: str) -> None:
     table = DatasetLocation("postgres://db:5432", "shop.main.a")
     assert (
         get_model_content(

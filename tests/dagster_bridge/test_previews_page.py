@@ -50,9 +50,7 @@ def type_here(command: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_from_the_credential_of_a_pull_request_to_its_end(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_previews_walkthrough_runs_as_documented(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = PAGE.read_text()
     monkeypatch.chdir(place)
     (place / "dagster").mkdir()

@@ -32,7 +32,7 @@ def try_rules(terminal: QuickTerminal) -> None:
             step.require_shown(terminal.type(step.command))
 
 
-def test_from_a_project_to_a_governed_one(place: Path) -> None:
+def test_quickstart_walkthrough_governs_existing_project(place: Path) -> None:
     page, terminal, tables = QUICKSTART.read_text(), QuickTerminal(place), list[list[str]]()
     try:
         for step in iter_page_steps(page):

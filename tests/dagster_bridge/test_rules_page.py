@@ -181,12 +181,14 @@ def test_the_rules_are_numbered_in_order() -> None:
 @pytest.mark.parametrize(
     ("title", "rule", "example"), [each[1:] for each in RULES], ids=[r[1] for r in RULES]
 )
-def test_a_rule_does_what_its_example_shows(title: str, rule: str, example: str, names: PolicyNames) -> None:
+def test_rule_passes_lint_and_produces_documented_result(
+    title: str, rule: str, example: str, names: PolicyNames
+) -> None:
     assert [problem.message for problem in lint_rules(block("cedar") + rule, names)] == []
     assert example.splitlines() == shown(rule, names, example), title
 
 
-def test_all_attributes_are_listed() -> None:
+def test_reference_lists_every_schema_attribute() -> None:
     cells = re.findall(r"^\| (`.*?) \|", (DOCS / "reference/rule-attributes.md").read_text(), re.MULTILINE)
     listed = {name for cell in cells for name in re.findall(r"`([a-z_.]+)`", cell)}
     schema = re.sub(r"//.*", "", read_cedar_schema())
@@ -201,7 +203,7 @@ def test_all_attributes_are_listed() -> None:
     assert {f"resource.{name}" for text in resources for name in re.findall(r"(\w+):", text)} <= listed
 
 
-def test_the_policy_of_the_page_on_policies_fits_the_first_rule(tmp_path: Path) -> None:
+def test_policies_page_example_is_compatible_with_first_rule(tmp_path: Path) -> None:
     (policy,) = re.findall(r"```toml\n(.*?)```", (DOCS / "policies.md").read_text(), re.DOTALL)
     (tmp_path / "policy.toml").write_text(policy)
     (tmp_path / "policy.cedar").write_text(block("cedar") + RULES[0][2])

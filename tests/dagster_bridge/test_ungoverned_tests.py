@@ -101,7 +101,7 @@ def governed(node: FakeNode, tmp_path: Path) -> dg.Definitions:
     return govern(definitions, home=node.home)
 
 
-def test_a_test_is_loud_and_asks_no_node(
+def test_ungoverned_run_logs_warnings_and_does_not_contact_node(
     node: FakeNode, tmp_path: Path, instance: dg.DagsterInstance
 ) -> None:
     definitions = governed(node, tmp_path)
@@ -117,7 +117,7 @@ def test_a_test_is_loud_and_asks_no_node(
     assert len(warned) == 2
 
 
-def test_a_run_that_dagster_launched_is_no_test(node: FakeNode, tmp_path: Path) -> None:
+def test_ungoverned_mode_fails_run_launched_by_dagster(node: FakeNode, tmp_path: Path) -> None:
     definitions = governed(node, tmp_path)
     job = definitions.resolve_implicit_global_asset_job_def()
     location = RegisteredCodeLocationOrigin("a_location")
@@ -133,7 +133,7 @@ def test_a_run_that_dagster_launched_is_no_test(node: FakeNode, tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_afterwards_steps_are_governed_again(node: FakeNode, tmp_path: Path) -> None:
+def test_steps_are_governed_again_after_context_exits(node: FakeNode, tmp_path: Path) -> None:
     definitions = governed(node, tmp_path)
     with ungoverned_tests():
         pass

@@ -19,7 +19,7 @@ print(connection.sql("from partner_export").columns)
 """
 
 
-def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
+def test_warehouse_walkthrough_runs_as_documented(place):
     terminal = QuickTerminal(place)
     try:
         for step in iter_page_steps(PAGE.partition("### Table names and connections")[0]):

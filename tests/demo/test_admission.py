@@ -80,7 +80,7 @@ def place() -> Iterator[Path]:
         yield folder
 
 
-def test_a_fourth_organization_joins_as_the_page_says(served: ServedDemo, place: Path) -> None:
+def test_fourth_organization_joins_by_following_docs(served: ServedDemo, place: Path) -> None:
     assert served.running, "the demo has ended: the test that looks at its end comes after this one"
     assert str(GUIDE_PATH) in "".join(served.told)
     contact, *members = (Terminal(place, str(served.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS))

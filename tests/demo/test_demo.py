@@ -79,7 +79,7 @@ def processes_naming(text: str) -> list[str]:
     return found
 
 
-def test_three_clinics_answer_one_question_and_a_stranger_verifies_it(place: Path) -> None:
+def test_pooled_query_demo_runs_and_verifies(place: Path) -> None:
     """The demo fails by itself if a claim does not hold."""
     done = subprocess.run(
         [SCRIPTS / "demo", "--pool", "--keep", place],
@@ -93,7 +93,7 @@ def test_three_clinics_answer_one_question_and_a_stranger_verifies_it(place: Pat
     assert processes_naming(str(place)) == []
 
 
-def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path) -> None:
+def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
     """The demo fails by itself if a claim does not hold. `scripts/demo-audit` verifies what it has left."""
     done = subprocess.run(
         [SCRIPTS / "demo", "--keep", place], capture_output=True, text=True, timeout=300, check=False
@@ -130,7 +130,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
 
 
 @pytest.mark.xdist_group("demo")
-def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) -> None:
+def test_full_demo_confirms_all_its_claims(served: ServedDemo) -> None:
     status = served.stop()
     told, said, place = "".join(served.told), served.parse_result(), served.place
     assert status == 0, told
@@ -174,7 +174,7 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
         (["--json", "--no-browser"], "The institute drafts a coalition"),
     ],
 )
-def test_an_interrupted_demo_leaves_nothing(options: list[str], reached: str, place: Path) -> None:
+def test_interrupted_demo_leaves_no_processes(options: list[str], reached: str, place: Path) -> None:
     with subprocess.Popen(
         [SCRIPTS / "demo", *options, "--keep", place],
         stdout=subprocess.PIPE,

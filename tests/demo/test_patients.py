@@ -20,7 +20,7 @@ from demo_main.patients import (
 pytestmark = pytest.mark.slow
 
 
-def test_every_patient_is_of_one_clinic() -> None:
+def test_every_patient_belongs_to_exactly_one_clinic() -> None:
     patients = load_all_patients()
     north, south = (
         select_clinic_patients(patients, NORTH_INSTITUTIONS),
@@ -30,7 +30,7 @@ def test_every_patient_is_of_one_clinic() -> None:
     assert sorted([*north.index, *south.index]) == sorted(patients.index)
 
 
-def test_the_rows_that_the_policy_lets_out() -> None:
+def test_released_data_has_expected_columns_and_row_counts() -> None:
     patients = load_all_patients()
     rows = compute_expected_release(patients)
     assert tuple(rows.columns) == STUDY_COLUMNS
@@ -39,7 +39,7 @@ def test_the_rows_that_the_policy_lets_out() -> None:
     assert len(compute_expected_release(select_clinic_patients(patients, SOUTH_INSTITUTIONS))) == 131
 
 
-def test_fits_differ_where_rows_differ() -> None:
+def test_fits_depend_on_row_values_but_not_row_order() -> None:
     rows = compute_expected_release(load_all_patients())
     fits = fit_survival_models(rows)
     assert compute_max_difference(fits, fit_survival_models(rows.sample(frac=1, random_state=7))) < 1e-9
@@ -49,7 +49,7 @@ def test_fits_differ_where_rows_differ() -> None:
     assert compute_max_difference(fits, {}) == math.inf
 
 
-def test_the_estimates_are_those_of_the_literature() -> None:
+def test_estimates_match_published_values() -> None:
     """Women live longer (hazard ratio about 0.55), a worse performance status shortens life."""
     fits = fit_survival_models(compute_expected_release(load_all_patients()))
     assert math.exp(fits["coefficient", "sex", 0.0]) == pytest.approx(0.55, abs=0.02)

@@ -56,7 +56,7 @@ def wait_for_end(pid: int, within_s: float = 3 * GRACE_PERIOD_S) -> None:
 
 @pytest.mark.slow
 @LINUX_ONLY
-def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_shutdown_kills_child_and_its_descendants(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)
     child = int(running.read_line(10))
     supervisor.stop_all()
@@ -65,7 +65,7 @@ def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) 
 
 
 @LINUX_ONLY
-def test_a_killed_one_takes_its_family_along(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_killing_child_also_kills_its_descendants(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)
     child = int(running.read_line(10))
     supervisor.kill(running)
@@ -74,7 +74,7 @@ def test_a_killed_one_takes_its_family_along(supervisor: Supervisor, tmp_path: P
 
 @pytest.mark.slow
 @LINUX_ONLY
-def test_processes_end_with_a_demo_that_is_killed(tmp_path: Path) -> None:
+def test_child_processes_exit_when_demo_is_killed(tmp_path: Path) -> None:
     words = build_lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
     program = f"""
 import pathlib, sys
@@ -101,7 +101,7 @@ sys.stdin.read()
 
 
 @LINUX_ONLY
-def test_a_run_ends_with_a_demo_that_is_killed() -> None:
+def test_dagster_run_exits_when_demo_is_killed() -> None:
     program = """
 import os, signal, sys, types
 sys.modules["dagster"] = types.ModuleType("dagster")
@@ -129,7 +129,7 @@ in_child(run)
             signal_process_group(worker.pid, signal.SIGKILL)
 
 
-def test_a_process_that_ends_early_is_named_with_its_log(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_early_exit_error_includes_process_name_and_log(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
     assert running.read_line(10) == b"one"
     with pytest.raises(
@@ -138,18 +138,18 @@ def test_a_process_that_ends_early_is_named_with_its_log(supervisor: Supervisor,
         running.read_line(10)
 
 
-def test_silence_has_a_deadline(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_waiting_for_output_times_out(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "exec sleep 600")
     with pytest.raises(ChildProcessFailedError, match="produced no output within"):
         running.read_line(0.05)
 
 
-def test_a_program_that_does_not_end_is_ended(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_hanging_program_times_out(supervisor: Supervisor, tmp_path: Path) -> None:
     with pytest.raises(DemoError, match="timed out after"):
         supervisor.run(["/bin/sleep", "600"], Account(), ENV, tmp_path, 0.05)
 
 
-def test_a_program_has_ended_when_the_demo_has(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_running_program_is_dead_when_shutdown_returns(supervisor: Supervisor, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pid")
     argv = ["/bin/sh", "-c", "echo $$ >pid; exec sleep 600"]
     with ThreadPoolExecutor(1) as pool:
@@ -161,7 +161,7 @@ def test_a_program_has_ended_when_the_demo_has(supervisor: Supervisor, tmp_path:
         assert running.result().status == -signal.SIGKILL
 
 
-def test_nothing_starts_after_the_end(tmp_path: Path) -> None:
+def test_no_process_starts_after_shutdown(tmp_path: Path) -> None:
     supervisor = Supervisor()
     supervisor.stop_all()
     with pytest.raises(DemoError, match="shutting down"):
@@ -169,7 +169,7 @@ def test_nothing_starts_after_the_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_accounts_cannot_look_into_each_others_folders(tmp_path: Path) -> None:
+def test_accounts_cannot_read_each_others_directories(tmp_path: Path) -> None:
     for folder in (tmp_path, *tmp_path.parents):
         if not folder.stat().st_mode & 0o001 and os.geteuid() == 0 and folder != Path("/"):
             folder.chmod(0o711)
@@ -188,7 +188,7 @@ def test_accounts_cannot_look_into_each_others_folders(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.12 is the first to count threads at a fork")
-def test_a_worker_has_no_threads_when_it_forks() -> None:
+def test_worker_is_single_threaded_when_it_forks() -> None:
     # Asked for as an error, this warning is lost, because fork() cannot raise it: so it has to be printed.
     program = f"import os, {', '.join(PRELOADED_WITH_LIFELINES)}; os.fork() or os._exit(0)"
     done = subprocess.run(
@@ -218,7 +218,7 @@ lifeline.run(["sleep", "5"])
 """
 
 
-def test_a_lifeline_that_is_ended_while_its_program_starts_leaves_nothing():
+def test_lifeline_terminated_during_startup_leaves_no_orphan():
     command = [sys.executable, "-P", "-c", SIGNALLED_DURING_THE_START]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 1

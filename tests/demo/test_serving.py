@@ -74,7 +74,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.slow
-async def test_without_a_browser_the_officer_approves_by_the_command(
+async def test_officer_approves_from_cli_without_browser(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is made by the command as well, and lies in the officer's own folder."""
@@ -107,7 +107,7 @@ async def test_without_a_browser_the_officer_approves_by_the_command(
         assert (decided.outcome, decided.intent) == ("execute", asked.intent)
 
 
-def test_only_what_was_taken_away_is_brought_back(tmp_path: Path) -> None:
+def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
     out = io.StringIO()
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north, board = FakeNode(members.north, up=False), FakeNode(members.board)
@@ -120,7 +120,7 @@ def test_only_what_was_taken_away_is_brought_back(tmp_path: Path) -> None:
     assert "All nodes are already running." in out.getvalue()
 
 
-def test_a_node_that_does_not_come_up_ends_nothing(tmp_path: Path) -> None:
+def test_failed_node_restart_does_not_block_other_restarts(tmp_path: Path) -> None:
     out = io.StringIO()
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north = FakeNode(members.north, up=False, comes_up=False)
@@ -130,7 +130,7 @@ def test_a_node_that_does_not_come_up_ends_nothing(tmp_path: Path) -> None:
     assert "Clinic South is back" in out.getvalue()
 
 
-def test_a_command_is_given_as_its_organization(tmp_path: Path) -> None:
+def test_command_runs_in_organization_directory_and_environment(tmp_path: Path) -> None:
     place = tmp_path / "a place"
     stage = stage_at(place, io.StringIO())
     institute = stage.cast.institute

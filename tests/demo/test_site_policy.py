@@ -133,13 +133,13 @@ def approved(world: MemoryCoalition, intent: SignedRecord, who: str) -> Any:
     return requester.get_tracked_intent(intent.id)
 
 
-def test_the_rules_have_no_problems() -> None:
+def test_demo_policy_passes_validation() -> None:
     source = read_policy(SITE / "policy.toml")
     taxonomy = read_taxonomy(SITE / "taxonomy.toml")
     assert run_on_deep_stack(lambda: source.lint_rules(taxonomy)) == ()
 
 
-def test_released_is_restricted(world: MemoryCoalition) -> None:
+def test_released_asset_is_restricted_by_columns_and_group_size(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
     (claim,) = tracked.permit.body.claims
     columns = columns_of(world, "*/released")
@@ -148,13 +148,13 @@ def test_released_is_restricted(world: MemoryCoalition) -> None:
     assert (obligation.code, obligation.parameters) == ("min_group_rows", {"column": "inst", "rows": 5})
 
 
-def test_nothing_is_released_that_nobody_has_asked_for(world: MemoryCoalition) -> None:
+def test_release_without_steward_ticket_is_refused(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[NORTH], "released")
     assert tracked.status == "refused"
     assert "nobody_asked" in {cause.code for cause in tracked.causes}
 
 
-def test_health_data_stays_home(world: MemoryCoalition) -> None:
+def test_health_data_is_refused_outside_its_organization(world: MemoryCoalition) -> None:
     _, tracked = ask(
         world, world[INSTITUTE], "enrolment", crossings=(build_crossing_input(SOUTH, **PATIENTS),)
     )
@@ -163,7 +163,7 @@ def test_health_data_stays_home(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.slow
-def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: MemoryCoalition) -> None:
+def test_pooling_needs_officer_and_both_clinics_waive_ownership_of_survival(world: MemoryCoalition) -> None:
     tell_of_officer(world, "officer/4d11", "pooled")
     pool = pooled(world, released(world))
     assert pool.header.governance is not None
@@ -176,7 +176,7 @@ def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: Me
 
 
 @pytest.mark.slow
-def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: MemoryCoalition) -> None:
+def test_officer_cannot_approve_asset_outside_credential_scope(world: MemoryCoalition) -> None:
     tell_of_officer(world, "officer/other", "survival")
     intent, _ = ask(world, world[INSTITUTE], "pooled", released(world))
     again = approved(world, intent, "officer/other")
@@ -187,7 +187,7 @@ def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: Memo
 
 
 @pytest.mark.slow
-def test_an_agent_stays_inside_its_delegation(world: MemoryCoalition) -> None:
+def test_agent_is_limited_to_delegated_scope(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     operator = institute.credential(
         "operator/7f3a",
@@ -217,7 +217,7 @@ def test_an_agent_stays_inside_its_delegation(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.slow
-def test_one_member_down_decides_and_a_live_owner_down_defers(world: MemoryCoalition) -> None:
+def test_one_member_offline_defers_only_if_its_live_consent_is_required(world: MemoryCoalition) -> None:
     inputs = released(world)
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))
     assert tracked.status == "permitted"
@@ -228,20 +228,20 @@ def test_one_member_down_decides_and_a_live_owner_down_defers(world: MemoryCoali
     assert tracked.status == "permitted"
 
 
-def test_outcomes_wait_for_a_review_by_the_clinic(world: MemoryCoalition) -> None:
+def test_outcomes_asset_is_deferred_for_clinic_code_review(world: MemoryCoalition) -> None:
     _, tracked = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
     assert tracked.status == "deferred"
     assert [(need.code, need.parameters) for need in tracked.needs] == [("code_review", {"member": SOUTH})]
 
 
-def test_without_a_measured_context_nothing_is_made(world: MemoryCoalition) -> None:
+def test_step_without_measured_code_is_deferred(world: MemoryCoalition) -> None:
     intent = world[NORTH].intent("follow_up", purpose=STUDY)
     tracked = world.decide(intent)
     assert tracked.status == "deferred"
     assert [need.code for need in tracked.needs] == ["tier"]
 
 
-def test_the_rule_that_a_clinic_adds_leaves_small_counts_out_of_drafts(tmp_path: Path) -> None:
+def test_rule_added_by_clinic_suppresses_small_counts_in_drafts(tmp_path: Path) -> None:
     for name, content in build_amended_policy().items():
         (tmp_path / name).write_bytes(content)
     policy, taxonomy = read_policy(tmp_path / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")

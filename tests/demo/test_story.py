@@ -15,25 +15,25 @@ def told(*without: str) -> DemoReporter:
     return story
 
 
-def test_a_demo_is_complete_when_everything_was_seen() -> None:
+def test_demo_is_complete_when_all_claims_are_confirmed() -> None:
     assert told().is_complete
     assert list(told().list_failed_checks()) == []
 
 
-def test_what_was_never_stated_is_missing() -> None:
+def test_unchecked_claim_is_reported_as_missing() -> None:
     story = told("curves_equal")
     assert not story.is_complete
     assert list(story.list_failed_checks()) == ["curves_equal"]
 
 
-def test_a_claim_that_needs_a_program_is_absent_without_it_and_counts_with_it() -> None:
+def test_optional_claim_affects_result_only_when_checked() -> None:
     story = told()
     assert "software_tpm_quoted" not in story.get_check_results()
     story.record_check("software_tpm_quoted", {"fresh": False})
     assert (story.is_complete, story.list_failed_checks()) == (False, ["software_tpm_quoted"])
 
 
-def test_one_look_that_fails_is_enough_and_is_named() -> None:
+def test_single_failed_check_fails_claim_and_is_reported() -> None:
     out = io.StringIO()
     story = DemoReporter(out)
     story.record_check("restricted", {"columns": True, "the right rows": True}, records={"north": "01"})
@@ -45,7 +45,7 @@ def test_one_look_that_fails_is_enough_and_is_named() -> None:
     assert story.claims == {"restricted": False}
 
 
-def test_phases_keep_what_was_said_and_how_long_they_took() -> None:
+def test_phases_record_output_and_duration() -> None:
     story = DemoReporter(io.StringIO())
     with story.track_phase("one", "The first part"):
         story.print_message("something was seen")

@@ -15,7 +15,7 @@ from older_stores import execute_sql
 pytestmark = pytest.mark.slow
 
 
-async def test_only_the_earlier_report_shows_the_removed_refusal(place):
+async def test_deleted_refusal_is_detected_only_against_earlier_report(place):
     earlier, later, copy = place / "earlier", place / "later", place / "copy"
     place.mkdir()
     async with run_solo_node(place) as house:

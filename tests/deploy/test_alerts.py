@@ -63,26 +63,26 @@ def promtool() -> str:
 
 
 @pytest.mark.slow
-def test_prometheus_takes_the_rules() -> None:
+def test_promtool_accepts_alert_rules() -> None:
     said = run_tool(promtool(), "check", "rules", ALERTS)
     assert f"{len(rules())} rules found" in said
 
 
 @pytest.mark.slow
-def test_each_alert_fires_when_it_should_and_not_else(tmp_path: Path) -> None:
+def test_each_alert_fires_only_when_expected(tmp_path: Path) -> None:
     cases = tmp_path / "cases.yaml"
     cases.write_text(CASES.read_text().replace("[ALERTS]", f"[{ALERTS}]"))
     assert "SUCCESS" in run_tool(promtool(), "test", "rules", cases)
 
 
-def test_each_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
+def test_each_alert_has_firing_and_non_firing_test_case() -> None:
     text = CASES.read_text()
     silent = set(re.findall(r"alertname: (\w+), eval_time: \w+, exp_alerts: \[\]", text))
     firing = set(re.findall(r"alertname: (\w+)\n +eval_time: \w+\n +exp_alerts:\n +- exp_labels", text))
     assert silent == firing == set(rules())
 
 
-def test_every_alert_says_how_much_it_hurts_and_which_page_helps() -> None:
+def test_every_alert_has_severity_summary_and_runbook() -> None:
     assert len(rules()) >= 9
     for name, rule in rules().items():
         assert re.search(r"^ +severity: (page|ticket)$", rule, re.MULTILINE), name
@@ -91,12 +91,12 @@ def test_every_alert_says_how_much_it_hurts_and_which_page_helps() -> None:
     assert {runbook(rule) for rule in rules().values()} == section_anchors()
 
 
-def test_the_page_says_what_to_do_by_commands_that_exist() -> None:
+def test_troubleshooting_docs_use_valid_commands() -> None:
     assert extract_commands(PAGE)[0].startswith("comity node doctor")
     assert find_invalid_commands(PAGE) == []
 
 
-def test_rules_name_series_of_this_version_alone() -> None:
+def test_alert_rules_reference_only_registered_metrics() -> None:
     there = {
         f"{family.name}_total" if family.type == "counter" else family.name
         for family in Metrics().registry.collect()
@@ -105,7 +105,7 @@ def test_rules_name_series_of_this_version_alone() -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_serves_every_series_that_a_rule_names(place: Path) -> None:
+async def test_node_exports_every_metric_used_by_alert_rules(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         home: NodeDirectory = houses[NORTH].home
         wait, last_read = PollTimer(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))

@@ -136,7 +136,7 @@ def step(site):
     return (site.folder / "visits.csv").read_text().replace('"', "").split()
 
 
-def test_four_organizations_with_one_open_port_join_decide_change_a_policy_and_are_verified():
+def test_four_organizations_can_operate_coalition_with_one_open_port():
     with create_short_temp_dir() as place, IsolatedNetwork() as network:
         proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
         command = build_tinyproxy_command(

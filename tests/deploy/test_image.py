@@ -89,12 +89,12 @@ def last(word: str) -> str:
     return [rest for name, rest in instructions() if name == word][-1]
 
 
-def test_only_instructions_that_docker_knows() -> None:
+def test_dockerfile_uses_only_known_instructions() -> None:
     known = {"FROM", "COPY", "WORKDIR", "RUN", "ENV", "USER", "VOLUME", "EXPOSE", "HEALTHCHECK", "STOPSIGNAL"}
     assert {word for word, _ in instructions()} <= known | {"ENTRYPOINT", "CMD"}
 
 
-def test_bases_are_pinned_and_tools_of_building_stay_behind() -> None:
+def test_base_images_are_pinned_and_final_stage_excludes_build_tools() -> None:
     bases = [rest for word, rest in instructions() if word == "FROM"]
     assert len(bases) == 2
     assert all(re.fullmatch(r"python:3\.\d+-slim-\w+( AS build)?", base) for base in bases)
@@ -110,7 +110,7 @@ def test_dependencies_are_installed_at_their_pinned_versions() -> None:
     assert "--constraint constraints.txt" in install
 
 
-def test_it_runs_as_a_number_that_is_not_root_and_keeps_all_in_one_place() -> None:
+def test_image_runs_as_numeric_non_root_user_with_state_in_volume() -> None:
     words = [word for word, _ in instructions()]
     assert last("USER") == f"{NOBODY}:{NOBODY}"
     assert "RUN" not in words[words.index("USER") :]
@@ -119,7 +119,7 @@ def test_it_runs_as_a_number_that_is_not_root_and_keeps_all_in_one_place() -> No
     assert f"chown {NOBODY}:{NOBODY} {volume}" in [rest for word, rest in instructions() if word == "RUN"][-1]
 
 
-def test_no_secret_and_no_home_can_get_into_it() -> None:
+def test_build_context_excludes_secrets_and_node_directories() -> None:
     ignored = [line for line in IGNORED.read_text().splitlines() if line and not line.startswith("#")]
     assert ignored[0] == "*"
     let_in = {line[1:] for line in ignored if line.startswith("!")}
@@ -157,7 +157,7 @@ def contained(writable: Path, words: list[str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_what_it_runs_needs_neither_root_nor_a_second_place_to_write_and_becomes_healthy(place: Path) -> None:
+def test_node_becomes_healthy_without_root_and_with_one_writable_directory(place: Path) -> None:
     volume = place / "volume"
     volume.mkdir()
     home = create_coalition(volume, (NORTH,))[NORTH]
@@ -259,7 +259,7 @@ def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: 
 
 
 @pytest.mark.slow
-def test_the_api_of_kubernetes_knows_every_field() -> None:
+def test_manifest_fields_match_kubernetes_api_schema() -> None:
     """The client's models are generated from the API's schema. They drop unknown fields, and require the others."""
     from kubernetes.client import ApiClient
 
@@ -269,7 +269,7 @@ def test_the_api_of_kubernetes_knows_every_field() -> None:
         assert client.sanitize_for_serialization(model) == manifest
 
 
-def test_one_pod_has_the_volume_and_runs_as_the_image_does() -> None:
+def test_single_pod_mounts_volume_and_matches_image_settings() -> None:
     (claim,) = SET["spec"]["volumeClaimTemplates"]
     assert (SET["spec"]["replicas"], claim["spec"]["accessModes"]) == (1, ["ReadWriteOncePod"])
     assert last("USER") == "{runAsUser}:{runAsGroup}".format(**POD["securityContext"])
@@ -279,7 +279,7 @@ def test_one_pod_has_the_volume_and_runs_as_the_image_does() -> None:
     assert f" HOME={last('VOLUME')} " in last("ENV")
 
 
-def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
+def test_services_target_ports_configured_in_examples() -> None:
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
     assert not find_usage_error(init)
     settings = "\n".join([f'member = "{NORTH}"', f'node = "spiffe://{NORTH}/node/n1"', *EXAMPLES[-3:]])
@@ -298,7 +298,7 @@ def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
 
 
 @pytest.mark.slow
-def test_the_pod_waits_for_its_directory_and_starts_after_fs_group_has_opened_the_keys() -> None:
+def test_pod_waits_for_node_directory_and_starts_despite_fs_group_permissions() -> None:
     with create_short_temp_dir() as place:
         volume = place / "volume"
         volume.mkdir()

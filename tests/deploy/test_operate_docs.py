@@ -13,24 +13,24 @@ UNIT = (ROOT / "deploy/comity-node.service").read_text()
 IMAGE = (ROOT / "deploy/Dockerfile").read_text()
 
 
-def test_commands_of_the_page_exist() -> None:
+def test_documented_commands_exist() -> None:
     lines = extract_commands(PAGE)
     assert len(lines) >= 5
     assert find_invalid_commands(PAGE) == []
 
 
-def test_what_the_container_is_told_is_a_command_too() -> None:
+def test_documented_container_arguments_are_valid_command() -> None:
     told = re.findall(r"comity-node \\\n +(init .*)$", PAGE, re.MULTILINE)
     assert len(told) == 1
     assert find_usage_error(f"comity {told[0]}") == ""
 
 
-def test_container_survives_a_reboot_and_prometheus_survives_the_container() -> None:
+def test_documented_containers_use_restart_policy_and_host_network() -> None:
     assert re.findall(r"--restart (\S+)", PAGE) == ["unless-stopped"]
     assert re.findall(r"--network (\S+)", PAGE) == ["host"]
 
 
-def test_places_and_users_are_those_of_the_files() -> None:
+def test_documented_paths_and_users_match_deployment_files() -> None:
     assert "ExecStart=/opt/comity/bin/comity node start\n" in UNIT
     assert "COMITY_HOME=/var/lib/comity " in UNIT
     assert "User=comity\n" in UNIT
@@ -39,7 +39,7 @@ def test_places_and_users_are_those_of_the_files() -> None:
         assert phrase in PAGE
 
 
-def test_the_home_is_there_for_its_user_before_it_is_filled() -> None:
+def test_docs_create_user_and_node_directory_before_init() -> None:
     """`useradd --system` makes none, and the user may make nothing in /var/lib."""
     made = "install -d -m 0700 -o comity -g comity /var/lib/comity\n"
     assert PAGE.index("useradd ") < PAGE.index(made) < PAGE.index("$ comity node init ")

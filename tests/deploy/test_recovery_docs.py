@@ -23,16 +23,16 @@ def section(heading: str) -> str:
 @pytest.mark.parametrize(
     "heading", ["Back up", "Restore", "Disk was reverted to an earlier state", "Lost key", "Stolen key"]
 )
-def test_each_loss_has_commands_that_exist(heading: str) -> None:
+def test_each_recovery_section_has_valid_commands(heading: str) -> None:
     assert extract_commands(section(heading))
     assert find_invalid_commands(section(heading)) == []
 
 
-def test_the_page_is_reached_from_the_page_on_operating() -> None:
+def test_operate_docs_link_to_recovery_docs() -> None:
     assert "(recovery.md#back-up)" in (ROOT / "docs/operate.md").read_text()
 
 
-def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
+def test_backup_and_restore_work_as_documented() -> None:
     with create_short_temp_dir() as place:
         old, new = create_coalition(place, (NORTH,))[NORTH], NodeDirectory(place / "new")
         words = {

@@ -225,7 +225,7 @@ def machine() -> Iterator[Machine]:
                 process.wait(BOOT_S)
 
 
-def test_a_real_systemd_starts_the_node_with_few_rights_again_when_it_died_and_not_with_wrong_settings(
+def test_systemd_sandboxes_node_and_restarts_after_crash_but_not_config_error(
     machine: Machine,
 ) -> None:
     machine.run("useradd", "--system", "--home-dir", HOME, "--shell", "/usr/sbin/nologin", "comity")

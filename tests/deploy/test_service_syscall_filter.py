@@ -37,7 +37,7 @@ def filtered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return [sys.executable, "-P", systemd_seccomp.__file__, str(UNIT), str(groups)]
 
 
-def test_the_unit_of_a_home_has_the_same_filter(tmp_path: Path) -> None:
+def test_generated_unit_has_same_syscall_filter_as_shipped_unit(tmp_path: Path) -> None:
     written = write_service_unit(NodeDirectory(tmp_path)).read_text()
     assert systemd_seccomp.parse_filter_settings(written) == systemd_seccomp.parse_filter_settings(
         UNIT.read_text()
@@ -53,7 +53,7 @@ def test_the_unit_of_a_home_has_the_same_filter(tmp_path: Path) -> None:
         "os.fchmod(os.memfd_create('own'), 0o4700)",
     ],
 )
-def test_the_filter_forbids_what_the_unit_forbids(filtered: list[str], statement: str) -> None:
+def test_filter_blocks_syscalls_that_unit_forbids(filtered: list[str], statement: str) -> None:
     program = f"import mmap, os, socket; {statement}"
     assert re.search(r"\[Errno (1|97)\]", run_tool(*filtered, sys.executable, "-c", program, status=1))
 
@@ -96,7 +96,7 @@ class Services(StudyHarness):
 
 
 @pytest.mark.slow
-def test_a_node_does_its_main_jobs_under_the_filter(filtered: list[str]) -> None:
+def test_main_node_features_work_under_syscall_filter(filtered: list[str]) -> None:
     with create_short_temp_dir() as place:
         here, (port,) = Services(place, filtered), find_free_ports(1)
         north, institute = here.member(NORTH), here.member(INSTITUTE)

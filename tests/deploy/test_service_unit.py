@@ -80,14 +80,14 @@ def root_with_the_unit(place: Path) -> Path:
     return place / "root"
 
 
-def test_systemd_takes_the_unit(place: Path) -> None:
+def test_shipped_unit_passes_systemd_verify(place: Path) -> None:
     root = root_with_the_unit(place)
     analyze = require_tool("systemd-analyze", "systemd")
     # What it warns of goes to the error output with status 0: nothing may be said at all.
     assert run_tool(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
 
 
-def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
+def test_generated_unit_with_special_characters_passes_systemd_verify(place: Path) -> None:
     """`comity init` writes it. Characters of a path are none of a unit."""
     home = NodeDirectory(place / 'of $HOME, "100 %h"')
     home.path.mkdir()
@@ -103,7 +103,7 @@ def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
     assert "/var/lib" not in unit.read_text()
 
 
-def test_init_and_doctor_advise_a_copy_that_the_node_cannot_edit(
+def test_init_and_doctor_recommend_copying_unit_out_of_node_directory(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(place)
@@ -129,7 +129,7 @@ def test_init_and_doctor_advise_a_copy_that_the_node_cannot_edit(
     assert (units / UNIT.name).read_text() == (home.path / UNIT.name).read_text()
 
 
-def test_a_unit_with_a_fault_is_told(place: Path) -> None:
+def test_systemd_verify_reports_misspelled_setting(place: Path) -> None:
     root = root_with_the_unit(place)
     copy = root / "etc/systemd/system" / UNIT.name
     copy.write_text(copy.read_text().replace("ProtectSystem=", "ProtectSytem="))
@@ -137,7 +137,7 @@ def test_a_unit_with_a_fault_is_told(place: Path) -> None:
     assert "ProtectSytem" in run_tool(analyze, "verify", "--man=no", f"--root={root}", UNIT.name, status=None)
 
 
-def test_the_unit_leaves_the_node_few_rights(place: Path) -> None:
+def test_unit_exposure_score_is_within_limit(place: Path) -> None:
     root = root_with_the_unit(place)
     analyze = require_tool("systemd-analyze", "systemd")
     words = ("security", "--offline=true", f"--root={root}", "--no-pager")
@@ -150,7 +150,7 @@ def test_the_unit_leaves_the_node_few_rights(place: Path) -> None:
     ).returncode
 
 
-def test_the_unit_does_not_hammer_and_lets_a_commit_finish() -> None:
+def test_unit_limits_restarts_and_allows_graceful_shutdown() -> None:
     unit = {name: values[-1] for name, values in settings().items()}
     assert unit["Type"] == "notify"
     assert unit["Restart"] == "on-failure"
@@ -169,7 +169,7 @@ def start(place: Path, **more: str) -> ComityProcess:
 
 
 @pytest.mark.slow
-def test_a_node_says_that_it_serves_lives_and_ends(place: Path, ear: socket.socket) -> None:
+def test_node_sends_ready_watchdog_and_stopping_notifications(place: Path, ear: socket.socket) -> None:
     process = start(place, NOTIFY_SOCKET=str(place / "notify"), WATCHDOG_USEC="2000000")
     try:
         first = said(ear)
@@ -205,7 +205,7 @@ def test_a_node_says_that_it_serves_lives_and_ends(place: Path, ear: socket.sock
         ("KillUserProcesses=yes", "KillOnlyUsers=other", False),
     ],
 )
-def test_a_detached_node_warns_if_a_logout_ends_it(
+def test_detached_node_warns_if_logout_would_kill_it(
     tmp_path: Path, main: str, drop_in: str, *, warns: bool
 ) -> None:
     assert get_logout_warnings(tmp_path) == []
@@ -215,7 +215,7 @@ def test_a_detached_node_warns_if_a_logout_ends_it(
     assert bool(get_logout_warnings(tmp_path)) == warns
 
 
-def test_an_abstract_name_is_told_too() -> None:
+def test_notifies_abstract_socket() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind("")  # The system gives it an abstract name.
         heard.settimeout(10)
@@ -224,7 +224,7 @@ def test_an_abstract_name_is_told_too() -> None:
         assert said(heard) == "READY=1\nSTATUS=well"
 
 
-async def test_signs_of_life_come_twice_in_the_managers_patience(
+async def test_watchdog_pings_twice_per_watchdog_interval(
     ear: socket.socket, place: Path, autojump_clock: MockClock
 ) -> None:
     readiness = SystemdNotifier.from_environment(
@@ -238,7 +238,7 @@ async def test_signs_of_life_come_twice_in_the_managers_patience(
         said(ear)
 
 
-async def test_without_a_manager_nobody_is_told() -> None:
+async def test_notifications_are_noop_without_notify_socket() -> None:
     readiness = SystemdNotifier.from_environment({"WATCHDOG_USEC": "60000000"})
     readiness.notify_ready("well")
     readiness.notify_stopping()
@@ -247,7 +247,7 @@ async def test_without_a_manager_nobody_is_told() -> None:
 
 
 @pytest.mark.slow
-def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> None:
+def test_missing_or_full_notify_socket_does_not_block_or_raise(place: Path) -> None:
     SystemdNotifier.from_environment({"NOTIFY_SOCKET": str(place / "gone")}).notify_ready("well")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deaf:
         deaf.bind(str(place / "deaf"))
@@ -268,6 +268,6 @@ def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> N
     ],
     ids=["relative", "long", "word", "none", "huge", "negative"],
 )
-def test_variables_of_no_manager_are_refused(variables: dict[str, str]) -> None:
+def test_rejects_invalid_systemd_environment_variables(variables: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
         SystemdNotifier.from_environment(variables)

@@ -28,7 +28,7 @@ async def echo(*words: Any) -> bytes:
     return words[-1]
 
 
-def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
+def test_flood_from_many_addresses_does_not_block_other_sources() -> None:
     now = 0.0
     gate = HandshakeRateLimiter(lambda: now)
     gate.record_member_address("127.0.0.1")
@@ -41,7 +41,7 @@ def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
     assert not gate.try_admit_connection(MANY_SOURCES[0])
 
 
-def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_is_one() -> None:
+def test_gate_bounds_tracked_addresses_and_groups_ipv6_by_network() -> None:
     gate = HandshakeRateLimiter(lambda: 0.0)
     assert (
         sum(gate.try_admit_connection(f"2001:db8::{n:x}") for n in range(100))
@@ -55,7 +55,7 @@ def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_
 
 
 @pytest.mark.slow
-async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery: trio.Nursery) -> None:
+async def test_member_and_invitee_connect_during_handshake_flood(nursery: trio.Nursery) -> None:
     road, seed = TransportHarness("noise", nursery), derive_seed("guest")
     north, south = await road.start("north", echo), await road.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
@@ -95,7 +95,7 @@ async def test_connections_are_accepted_at_a_bounded_rate(nursery: trio.Nursery)
         sock.close()
 
 
-async def test_a_handshake_without_an_end_is_cut(nursery: trio.Nursery) -> None:
+async def test_endless_handshake_is_disconnected(nursery: trio.Nursery) -> None:
     north = await TransportHarness("noise", nursery).start("north", echo)
     answers = b""
     async with await connect_from(SINGLE_SOURCE[0], parse_address(north.peer.addresses[0])[2]) as stream:

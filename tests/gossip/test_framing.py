@@ -35,7 +35,7 @@ def test_any_split_of_the_stream_gives_the_same_frames(sent: list[Frame], data: 
 
 @pytest.mark.slow
 @given(st.lists(frames, min_size=1, max_size=4))
-def test_single_bytes_give_the_same_frames(sent: list[Frame]) -> None:
+def test_feeding_one_byte_at_a_time_decodes_same_frames(sent: list[Frame]) -> None:
     reader = FrameReader()
     stream = b"".join(map(encode_frame, sent))
     assert [frame for i in range(len(stream)) for frame in reader.feed(stream[i : i + 1])] == sent
@@ -53,7 +53,7 @@ def test_hostile_bytes_raise_decode_errors_only(chunks: list[bytes]) -> None:
 
 
 @given(frames, st.data())
-def test_a_changed_frame_is_another_or_none(frame: Frame, data: st.DataObject) -> None:
+def test_bit_flip_never_decodes_to_original_frame(frame: Frame, data: st.DataObject) -> None:
     """A flipped bit never yields the same frame again, nor any other error."""
     stream = bytearray(encode_frame(frame))
     place = data.draw(st.integers(0, len(stream) * 8 - 1), label="bit")
@@ -90,12 +90,12 @@ def test_a_changed_frame_is_another_or_none(frame: Frame, data: st.DataObject) -
     ],
     ids=lambda hostile: hostile.hex(),
 )
-def test_what_is_not_a_canonical_frame_is_refused(hostile: bytes) -> None:
+def test_rejects_non_canonical_frame(hostile: bytes) -> None:
     with pytest.raises(DecodeError):
         FrameReader().feed(hostile)
 
 
-def test_a_frame_beyond_the_bound_is_refused_before_it_is_buffered() -> None:
+def test_rejects_oversized_frame_before_buffering() -> None:
     largest = encode_frame(Frame(FrameKind.REQUEST, INT_MAX, bytes(100)))
     assert len(FrameReader(100).feed(largest)) == 1
     with pytest.raises(DecodeError):
@@ -108,7 +108,7 @@ def test_a_frame_beyond_the_bound_is_refused_before_it_is_buffered() -> None:
         reader.feed(b"\x10\x00")
 
 
-def test_the_largest_payload_fits_and_no_larger_is_written() -> None:
+def test_encodes_maximum_payload_and_rejects_out_of_range_frames() -> None:
     payload = bytes(FRAME_BYTES_MAX)
     (read,) = FrameReader().feed(encode_frame(Frame(FrameKind.RESPONSE, INT_MAX, payload)))
     assert read.payload == payload
@@ -121,7 +121,7 @@ def test_the_largest_payload_fits_and_no_larger_is_written() -> None:
 
 @pytest.mark.parametrize("request_id", [0, 127, 128, 256, 65_536, 0xC6_0001_0000, INT_MAX])
 @pytest.mark.parametrize("size", [65_535, 65_536, 200_000])
-def test_long_payloads_have_the_bytes_of_the_encoder(request_id: int, size: int) -> None:
+def test_large_payload_encoding_matches_msgpack(request_id: int, size: int) -> None:
     frame = Frame(FrameKind.RESPONSE, request_id, b"\xc6" * size)
     stream = framed([1, 2, request_id, frame.payload])
     assert encode_frame(frame) == stream
@@ -143,13 +143,13 @@ def test_long_payloads_have_the_bytes_of_the_encoder(request_id: int, size: int)
         ("94010100c60000ffff", 65_535),
     ],
 )
-def test_a_long_frame_that_is_not_canonical_is_refused(head: str, size: int) -> None:
+def test_rejects_large_non_canonical_frame(head: str, size: int) -> None:
     body = bytes.fromhex(head) + bytes(size)
     with pytest.raises(DecodeError):
         FrameReader().feed(len(body).to_bytes(4, "big") + body)
 
 
-def test_a_frame_is_these_bytes() -> None:
+def test_frame_encoding_matches_test_vector() -> None:
     """The format, by hand: what another implementation has to write."""
     assert encode_frame(Frame(FrameKind.REQUEST, 300, b"ask")) == bytes.fromhex(
         "0000000b940101cd012cc40361736b"

@@ -49,7 +49,9 @@ async def in_line(road: TransportHarness, *names: str) -> list[TransportNode]:
 
 
 @pytest.mark.slow
-async def test_everyone_hears_over_others(gossiping: TransportHarness, nursery: trio.Nursery) -> None:
+async def test_message_reaches_all_peers_over_multiple_hops(
+    gossiping: TransportHarness, nursery: trio.Nursery
+) -> None:
     sites = await in_line(gossiping, "north", "south", "board", "institute")
     ears = [GossipRecorder(site, nursery) for site in sites]
     assert sites[3].name not in sites[0].transport.get_connected_peers()
@@ -61,7 +63,9 @@ async def test_everyone_hears_over_others(gossiping: TransportHarness, nursery: 
 
 
 @pytest.mark.slow
-async def test_words_of_a_stranger_are_not_heard(gossiping: TransportHarness, nursery: trio.Nursery) -> None:
+async def test_messages_from_unknown_author_are_dropped(
+    gossiping: TransportHarness, nursery: trio.Nursery
+) -> None:
     north, south, board = await in_line(gossiping, "north", "south", "board")
     # The board no longer goes by what north is; south does, and forwards.
     board.transport.set_peers([south.peer])
@@ -73,13 +77,13 @@ async def test_words_of_a_stranger_are_not_heard(gossiping: TransportHarness, nu
     assert later in [m.payload for m in ear.heard]
 
 
-async def test_what_is_too_long_is_not_said(gossiping: TransportHarness) -> None:
+async def test_publish_rejects_oversized_message(gossiping: TransportHarness) -> None:
     north, _ = await in_line(gossiping, "north", "south")
     with pytest.raises(LocalProtocolError, match="the limit is 16384"):
         get_gossip(north).publish(b"x" * (NOTICE_BYTES_MAX + 1))
 
 
-async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: TransportHarness) -> None:
+async def test_new_listener_closes_previous_channel(gossiping: TransportHarness) -> None:
     north, _ = await in_line(gossiping, "north", "south")
     first = get_gossip(north).heard()
     get_gossip(north).heard()
@@ -87,7 +91,7 @@ async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: Trans
         await first.receive()
 
 
-def test_who_does_not_listen_loses_the_newest() -> None:
+def test_full_listener_queue_drops_newest_messages() -> None:
     listener = GossipInbox()
     listener.deliver_message("a", b"before anybody listens")
     channel = listener.subscribe_to_messages()
@@ -103,7 +107,7 @@ def test_who_does_not_listen_loses_the_newest() -> None:
 
 @pytest.mark.slow
 @given(st.lists(st.floats(0, 5), max_size=200), st.integers(1, 20))
-def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> None:
+def test_no_author_exceeds_rate_limit(pauses: list[float], nodes: int) -> None:
     now = [0.0]
     allowance = RateLimiter(lambda: now[0])
     taken = 0
@@ -113,12 +117,12 @@ def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> Non
     assert taken <= BURST + now[0] * compute_accepted_message_rate(nodes) + 1e-6
 
 
-def test_one_authors_flood_costs_no_other_its_word() -> None:
+def test_flooding_author_does_not_consume_other_authors_rate_limit() -> None:
     allowance = RateLimiter(lambda: 0.0)
     assert [allowance.try_acquire("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
     assert allowance.try_acquire("quiet", 1.0)
 
 
-def test_all_together_keep_the_pace() -> None:
+def test_publish_interval_keeps_total_rate_within_limit() -> None:
     for nodes in (1, 2, 7, 13, 100):
         assert nodes / compute_publish_interval_s(nodes) <= NOTICES_PER_S + 1e-9

@@ -83,7 +83,7 @@ SPELLINGS: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
-async def test_a_message_is_forwarded_once_however_often_it_is_asked_for(router: Router) -> None:
+async def test_repeated_iwant_id_is_forwarded_once(router: Router) -> None:
     (known,) = router.knows(1)
     asked = [spell(known) for spell in SPELLINGS.values()]
     await router.hears(iwant(*asked * 500))
@@ -91,13 +91,13 @@ async def test_a_message_is_forwarded_once_however_often_it_is_asked_for(router:
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
-async def test_each_spelling_of_an_id_is_read(router: Router, spelling: str) -> None:
+async def test_every_message_id_encoding_is_accepted(router: Router, spelling: str) -> None:
     (known,) = router.knows(1)
     await router.hears(iwant(SPELLINGS[spelling](known)))
     assert router.forwarded == [known]
 
 
-async def test_one_peer_is_forwarded_so_many(router: Router) -> None:
+async def test_messages_forwarded_per_peer_are_limited(router: Router) -> None:
     known = router.knows(3 * IDS_MAX)
     await router.hears(iwant(b"unknown", *known))
     assert router.forwarded == known[: IDS_MAX - 1]
@@ -107,14 +107,14 @@ async def test_one_peer_is_forwarded_so_many(router: Router) -> None:
     assert len(router.forwarded) == IDS_MAX
 
 
-async def test_of_what_a_peer_announces_so_much_is_asked_for(router: Router) -> None:
+async def test_ids_requested_after_ihave_are_deduplicated_and_limited(router: Router) -> None:
     ids = [number.to_bytes(46, "big") for number in range(2 * ADVERTISED_IDS_MAX)]
     await router.hears(ihave(*[each for each in ids for _ in range(2)]))
     assert len(router.wanted) == len(set(router.wanted)) == IDS_MAX
     assert {to for to, _ in router.said} == {LIAR}
 
 
-async def test_what_is_known_hides_nothing_that_is_lacking(router: Router) -> None:
+async def test_seen_ids_in_ihave_do_not_crowd_out_unseen_ids(router: Router) -> None:
     ids = [number.to_bytes(46, "big") for number in range(ADVERTISED_IDS_MAX + 1)]
     for message_id in ids[: ADVERTISED_IDS_MAX - 1]:
         router.router.pubsub.seen_messages.add(message_id)
@@ -122,7 +122,7 @@ async def test_what_is_known_hides_nothing_that_is_lacking(router: Router) -> No
     assert router.wanted == [ids[ADVERTISED_IDS_MAX - 1]]
 
 
-async def test_parts_without_end_are_not_looked_at(router: Router) -> None:
+async def test_control_entries_beyond_limit_are_ignored(router: Router) -> None:
     other = rpc_pb2.ControlMessage(
         ihave=[rpc_pb2.ControlIHave(topicID="other")] * CONTROL_ENTRIES_MAX,
         graft=[rpc_pb2.ControlGraft(topicID="other")] * CONTROL_ENTRIES_MAX,

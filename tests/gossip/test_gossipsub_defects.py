@@ -63,7 +63,7 @@ def written_by(pubsub: Pubsub, number: int) -> rpc_pb2.Message:
     )
 
 
-async def test_numbers_of_a_restarted_publisher_are_used_again() -> None:
+async def test_libp2p_reuses_sequence_numbers_after_restart() -> None:
     async with upstream() as first:
         *_, last = [first._next_seqno() for _ in range(200)]
     async with upstream() as second:
@@ -71,13 +71,13 @@ async def test_numbers_of_a_restarted_publisher_are_used_again() -> None:
     assert again < last, mended("the numbers of a restarted publisher (first_number)")
 
 
-async def test_the_heartbeat_comes_every_two_minutes() -> None:
+async def test_libp2p_heartbeat_defaults_to_two_minutes() -> None:
     default = router()
     assert default.heartbeat_interval == 120, mended("the heartbeat (heartbeat_interval)")
     assert default.adaptive_gossip_enabled, mended("the adaptive heartbeat (adaptive_gossip_enabled)")
 
 
-async def test_the_spam_limit_is_the_forwarders() -> None:
+async def test_libp2p_applies_spam_limit_to_forwarder_instead_of_author() -> None:
     default = router()
     neighbour = ID(b"neighbour")
     # Twenty authors said one thing each, and one neighbour forwarded them.
@@ -91,7 +91,7 @@ async def test_the_spam_limit_is_the_forwarders() -> None:
     assert all(ours._check_spam_protection(neighbour, each) for each in said)
 
 
-async def test_a_burst_is_dropped_by_the_queues() -> None:
+async def test_libp2p_queues_drop_message_bursts() -> None:
     assert rpc_queue.OutBoundQueueSize == 32, mended("the queue to a peer (the pace of publishing)")
     async with upstream() as pubsub:
         subscription = await pubsub.subscribe(TOPIC)
@@ -101,7 +101,7 @@ async def test_a_burst_is_dropped_by_the_queues() -> None:
     assert waiting == pubsub_module.SUBSCRIPTION_CHANNEL_SIZE == 32, mended("the queue of a subscription")
 
 
-async def test_an_async_validator_lets_duplicates_pass() -> None:
+async def test_libp2p_async_validator_lets_duplicates_through() -> None:
     async with upstream() as pubsub:
         pubsub.strict_signing = False
         handed: list[rpc_pb2.Message] = []
@@ -120,7 +120,7 @@ async def test_an_async_validator_lets_duplicates_pass() -> None:
     assert len(handed) > 1, mended("asynchronous validators (none are used)")
 
 
-async def test_a_key_that_is_none_raises_where_messages_are_taken() -> None:
+async def test_libp2p_push_msg_raises_on_malformed_key() -> None:
     async with upstream() as pubsub:
         said = rpc_pb2.Message(
             data=b"x", topicIDs=[TOPIC], from_id=b"\x12\x20" + b"q" * 32, seqno=bytes(8), key=b"\xff\xff",
@@ -135,7 +135,7 @@ async def test_a_key_that_is_none_raises_where_messages_are_taken() -> None:
     assert raised is not None, mended("keys that are none (OneTopicPubsub.push_msg)")
 
 
-async def test_a_task_that_fails_ends_pubsub() -> None:
+async def test_libp2p_pubsub_stops_when_task_fails() -> None:
     async def fails(_peer: ID, _message: rpc_pb2.Message) -> None:
         raise KeyError
 
@@ -150,7 +150,7 @@ async def test_a_task_that_fails_ends_pubsub() -> None:
     assert ended, mended("failing tasks (Libp2pGossip.run begins anew)")
 
 
-async def test_peers_of_a_prune_are_dialled_without_peer_exchange() -> None:
+async def test_libp2p_dials_prune_peers_with_peer_exchange_disabled() -> None:
     default = router()
     dialled: list[object] = []
 
@@ -164,7 +164,7 @@ async def test_peers_of_a_prune_are_dialled_without_peer_exchange() -> None:
     assert len(dialled) == 1, mended("peers of a PRUNE (OneTopicRouter.handle_rpc)")
 
 
-async def test_an_id_is_answered_as_often_as_one_message_names_it() -> None:
+async def test_libp2p_answers_every_duplicate_id_in_iwant() -> None:
     async with upstream(ours=(default := router())) as pubsub:
         answers: list[rpc_pb2.RPC] = []
         default.send_rpc = lambda _to, rpc, **_how: answers.append(rpc)
@@ -175,7 +175,7 @@ async def test_an_id_is_answered_as_often_as_one_message_names_it() -> None:
     assert [len(rpc.publish) for rpc in answers] == [100], mended("IWANT (OneTopicRouter.handle_rpc)")
 
 
-async def test_something_is_kept_of_every_message_for_ever() -> None:
+async def test_libp2p_leaks_delivery_entry_for_every_message() -> None:
     async with upstream(ours=(default := router())) as pubsub:
         for number in range(10):
             await default.publish(ID(b"neighbour"), written_by(pubsub, number))
@@ -185,7 +185,7 @@ async def test_something_is_kept_of_every_message_for_ever() -> None:
     assert not ours.recent_message_deliveries
 
 
-async def test_a_thread_is_left_behind() -> None:
+async def test_libp2p_pubsub_leaks_thread() -> None:
     before = set(threading.enumerate())
     host = new_host(key_pair=create_new_key_pair(derive_seed("north")))
     pubsub = Pubsub(host, router())
@@ -195,7 +195,7 @@ async def test_a_thread_is_left_behind() -> None:
     pubsub.seen_messages.stop()
 
 
-async def test_addresses_that_a_peer_claims_are_kept_to_be_dialled() -> None:
+async def test_libp2p_stores_addresses_claimed_by_peer() -> None:
     keys = create_new_key_pair(derive_seed("liar"))
     peer_id = ID.from_pubkey(keys.public_key)
     claimed = Multiaddr("/ip4/192.0.2.7/tcp/22")

@@ -89,7 +89,7 @@ only_relayed = pytest.mark.parametrize("invitation", ["relayed"], indirect=True)
 
 
 @pytest.mark.mostly_slow(2)
-async def test_a_guest_is_answered_until_the_invitation_ends(
+async def test_invitee_is_served_until_invitation_ends(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
@@ -106,7 +106,7 @@ async def test_a_guest_is_answered_until_the_invitation_ends(
     assert ended.value.fault is ConnectionFault.TURNED_AWAY
 
 
-async def test_a_wrong_secret_a_wrong_key_and_a_stopped_node_are_told_apart(invitation: Invitation) -> None:
+async def test_wrong_secret_wrong_key_and_stopped_node_give_distinct_errors(invitation: Invitation) -> None:
     assert await invitation.fault(derive_seed("stranger")) is ConnectionFault.TURNED_AWAY
     assert await invitation.fault(host="west") is ConnectionFault.OTHER_KEY
     await (invitation.south if invitation.is_relayed else invitation.north).stop()
@@ -114,7 +114,7 @@ async def test_a_wrong_secret_a_wrong_key_and_a_stopped_node_are_told_apart(invi
 
 
 @only_direct
-async def test_a_guest_gets_no_connection_of_a_member(invitation: Invitation) -> None:
+async def test_invitee_cannot_open_member_connection(invitation: Invitation) -> None:
     door = invitation.north
     host = build_host(SEED, "noise")
     swarm: Any = host.get_network()
@@ -126,7 +126,7 @@ async def test_a_guest_gets_no_connection_of_a_member(invitation: Invitation) ->
 
 @pytest.mark.slow
 @only_direct
-async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_length(
+async def test_invitee_connections_request_rate_and_message_size_are_limited(
     invitation: Invitation,
 ) -> None:
     guests = [
@@ -155,7 +155,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
 
 @pytest.mark.slow
 @only_relayed
-async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connected(
+async def test_relay_limits_invitees_per_member_and_requires_member_connection(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "ADMIT_RETRY_DELAY_S", 0.1)
@@ -169,7 +169,7 @@ async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connec
 
 
 @only_relayed
-async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
+async def test_endless_handshake_through_relay_is_disconnected(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)

@@ -46,7 +46,7 @@ def admission(clock: list[float]) -> MessageAdmission:
     return MessageAdmission(TOPIC, Coalition(), lambda: clock[0])
 
 
-def test_a_message_of_the_longest_sort_is_well_formed() -> None:
+def test_maximum_size_message_is_well_formed() -> None:
     assert admission([0.0]).is_well_formed(said())
 
 
@@ -62,11 +62,11 @@ def test_a_message_of_the_longest_sort_is_well_formed() -> None:
         {"key": bytes(ENVELOPE_BYTES_MAX)},
     ],
 )
-def test_what_breaks_a_bound_is_not_well_formed(fields: dict[str, object]) -> None:
+def test_message_exceeding_limit_is_malformed(fields: dict[str, object]) -> None:
     assert not admission([0.0]).is_well_formed(said("north", **fields))
 
 
-def test_a_field_that_nobody_knows_lengthens_no_message() -> None:
+def test_message_padded_with_unknown_field_is_malformed() -> None:
     # Field 15, of bytes.
     longer = rpc_pb2.Message.FromString(said(data=b"x").SerializeToString() + b"\x7a\x80\x08" + bytes(1_024))
     assert len(longer.data) == 1
@@ -75,7 +75,9 @@ def test_a_field_that_nobody_knows_lengthens_no_message() -> None:
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 200), st.floats(0, 1)), max_size=30))
-def test_at_its_pace_an_author_is_heard_whatever_others_forward(between: list[tuple[int, float]]) -> None:
+def test_author_within_rate_limit_is_admitted_despite_forged_traffic(
+    between: list[tuple[int, float]],
+) -> None:
     clock = [0.0]
     ours = admission(clock)
     for forged, late in between:
@@ -86,7 +88,7 @@ def test_at_its_pace_an_author_is_heard_whatever_others_forward(between: list[tu
         assert ours.try_acquire_author_quota(said())
 
 
-def test_an_author_is_taken_at_its_pace() -> None:
+def test_each_author_is_rate_limited_separately() -> None:
     ours = admission([0.0])
     assert [ours.try_acquire_author_quota(said()) for _ in range(2 * BURST)] == [True] * BURST + [
         False

@@ -49,7 +49,7 @@ async def asked(transport: Libp2pTransport) -> bytes:
     return await transport.request(build_peer_name("hub"), b"", timeout_s=DEADLINE_S)
 
 
-async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> None:
+async def test_peer_can_reach_only_its_own_coalition(nursery: trio.Nursery) -> None:
     hub = await started(nursery, "hub", FIRST)
     second = hub.with_coalition(SECOND, answering(b"second"))
     await nursery.start(second.run)
@@ -77,7 +77,7 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
     assert build_peer_name("north") not in second.get_connected_peers()
 
 
-async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: trio.Nursery) -> None:
+async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> None:
     """`both` has the coalitions in the other order. `earlier` names none, as nodes of earlier releases."""
     joined = {"hub": (FIRST, SECOND), "both": (SECOND, FIRST), "south": (SECOND,), "earlier": (FIRST,)}
     nodes = {}

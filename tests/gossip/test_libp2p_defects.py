@@ -168,7 +168,9 @@ def hosts(nursery: trio.Nursery) -> Shutter:
     return Shutter(nursery)
 
 
-async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutter) -> None:
+async def test_libp2p_offers_insecure_channels_but_adapter_does_not(
+    nursery: trio.Nursery, hosts: Shutter
+) -> None:
     insecure = [str(PLAINTEXT_PROTOCOL_ID), str(secio.ID)]
     default = new_default_host(key_pair=create_new_key_pair(derive_seed("north")), transports=[TrackedTcp()])
     assert isinstance(default, BasicHost)
@@ -185,7 +187,9 @@ async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutt
 
 
 @pytest.mark.slow
-async def test_a_public_key_is_enough_to_be_its_owner(noise: TransportHarness, hosts: Shutter) -> None:
+async def test_libp2p_allows_impersonation_with_public_key_alone(
+    noise: TransportHarness, hosts: Shutter
+) -> None:
     victim = derive_peer_id(derive_public_key("south"))
     default = new_default_host(key_pair=create_new_key_pair(derive_seed("west")), transports=[TrackedTcp()])
     attacker = impostor_of(derive_public_key("south"))
@@ -205,7 +209,7 @@ async def test_a_public_key_is_enough_to_be_its_owner(noise: TransportHarness, h
 
 
 @pytest.mark.slow
-async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
+async def test_libp2p_dial_peer_takes_quarter_second(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
@@ -218,7 +222,7 @@ async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
 
 
 @pytest.mark.slow
-async def test_a_peer_that_was_down_is_not_dialled_again(hosts: Shutter) -> None:
+async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a, b)
     dead = Multiaddr("/ip4/127.0.0.1/tcp/1")
@@ -237,7 +241,7 @@ async def test_a_peer_that_was_down_is_not_dialled_again(hosts: Shutter) -> None
     await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
 
 
-async def test_of_several_addresses_one_is_dialled(hosts: Shutter) -> None:
+async def test_libp2p_dials_only_one_of_several_addresses(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), [Multiaddr("/ip4/127.0.0.1/tcp/1"), *b.get_transport_addrs()], 60)
@@ -249,7 +253,7 @@ async def test_of_several_addresses_one_is_dialled(hosts: Shutter) -> None:
 
 
 @pytest.mark.slow
-async def test_an_inbound_place_is_never_given_back(hosts: Shutter) -> None:
+async def test_libp2p_leaks_inbound_connection_slots(hosts: Shutter) -> None:
     """In libp2p 250 places by default; here one, so that the second connection is refused."""
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(2, 1, 1, 2))
     await hosts.start(a, b)
@@ -264,7 +268,7 @@ async def test_an_inbound_place_is_never_given_back(hosts: Shutter) -> None:
         await dialling.dial_addr(address, b.get_id())
 
 
-async def test_leaving_a_host_leaves_it_listening() -> None:
+async def test_libp2p_host_keeps_listening_after_exit() -> None:
     host, swarm = upstream("a")
     listeners: list[IListener] = []
     address = HERE
@@ -283,13 +287,13 @@ async def test_leaving_a_host_leaves_it_listening() -> None:
         await listener.close()
 
 
-async def test_a_host_that_cannot_listen_runs_on(hosts: Shutter) -> None:
+async def test_libp2p_silently_ignores_listen_failure(hosts: Shutter) -> None:
     host, _ = upstream("a")
     await hosts.start(host, address=Multiaddr("/ip4/192.0.2.1/tcp/0"))
     assert host.get_transport_addrs() == [], mended("the listener that fails in silence")
 
 
-async def test_two_hosts_listen_on_one_port(hosts: Shutter) -> None:
+async def test_libp2p_lets_two_hosts_listen_on_same_port(hosts: Shutter) -> None:
     (a, _), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a)
     await hosts.start(b, address=a.get_transport_addrs()[0])
@@ -297,7 +301,7 @@ async def test_two_hosts_listen_on_one_port(hosts: Shutter) -> None:
 
 
 @pytest.mark.slow
-async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) -> None:
+async def test_libp2p_auto_dials_known_peers_despite_zero_watermark(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0)), upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
@@ -318,7 +322,7 @@ async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) ->
 
 
 @pytest.mark.slow
-async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) -> None:
+async def test_libp2p_connection_close_takes_200_ms(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a, b)
     conn = await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
@@ -328,7 +332,7 @@ async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) ->
 
 
 @pytest.mark.slow
-async def test_too_many_connections_of_one_peer_stay_for_twenty_seconds(hosts: Shutter) -> None:
+async def test_libp2p_keeps_connections_above_per_peer_limit(hosts: Shutter) -> None:
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(max_connections_per_peer=1))
     await hosts.start(a, b)
     for _ in range(2):
@@ -348,9 +352,7 @@ async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> IN
 
 
 @pytest.mark.slow
-async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(
-    noise: TransportHarness, hosts: Shutter
-) -> None:
+async def test_libp2p_host_crashes_on_non_utf8_protocol_name(noise: TransportHarness, hosts: Shutter) -> None:
     (attacker, dialling), (victim, _) = upstream("visitor"), upstream("b")
     await hosts.start(attacker)
 
@@ -435,7 +437,7 @@ def taped() -> tuple[Tape, YamuxStream]:
     return tape, stream
 
 
-async def test_nearly_every_read_sends_a_window_update(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_libp2p_sends_window_update_on_nearly_every_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PY_YAMUX_RELEASE_ON_READ", raising=False)
     tape, stream = taped()
 
@@ -460,7 +462,7 @@ async def test_nearly_every_read_sends_a_window_update(monkeypatch: pytest.Monke
     assert stream.recv_window > (1 << 19)
 
 
-async def test_concurrent_writes_to_one_stream_interleave() -> None:
+async def test_libp2p_interleaves_concurrent_writes_to_one_stream() -> None:
     tape, stream = taped()
     async with trio.open_nursery() as writing:
         for letter in (b"A", b"B"):
@@ -482,7 +484,7 @@ async def test_concurrent_writes_to_one_stream_interleave() -> None:
     assert tape.runs() == 2
 
 
-async def test_the_end_of_a_stream_is_read_a_hundred_times() -> None:
+async def test_libp2p_retries_read_100_times_after_eof() -> None:
     class Ended(Reader):
         reads = 0
 
@@ -509,7 +511,7 @@ async def test_the_end_of_a_stream_is_read_a_hundred_times() -> None:
 
 
 @pytest.mark.slow
-async def test_the_end_of_one_circuit_ends_another_to_the_same_peer(hosts: Shutter) -> None:
+async def test_libp2p_closing_one_circuit_closes_another_to_same_peer(hosts: Shutter) -> None:
     relay, target, *sources = (upstream(name)[0] for name in ("hub", "north", "south", "west"))
     await hosts.start(relay, target, *sources)
     service = relay_v2.CircuitV2Protocol(relay, allow_hop=True)

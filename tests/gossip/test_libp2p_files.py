@@ -149,7 +149,7 @@ class Link:
 
 
 @pytest.mark.quick
-async def test_files_have_a_handler_of_their_own(road: TransportHarness) -> None:
+async def test_file_requests_use_separate_handler(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     await fails(RequestFailureReason.FAILED, fetch(north, south))
     south.transport.set_file_handler(part)
@@ -161,7 +161,7 @@ async def test_files_have_a_handler_of_their_own(road: TransportHarness) -> None
     )
 
 
-async def test_further_requests_wait_and_delay_no_vote(road: TransportHarness) -> None:
+async def test_excess_file_requests_queue_without_delaying_votes(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
@@ -174,9 +174,7 @@ async def test_further_requests_wait_and_delay_no_vote(road: TransportHarness) -
     assert len(held.arrived) == 40
 
 
-async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(
-    noise: TransportHarness,
-) -> None:
+async def test_canceled_requests_keep_their_slots_so_later_request_waits(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
@@ -192,7 +190,7 @@ async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(
         held.released.set()
 
 
-async def test_timeouts_end_the_stream_and_keep_the_connection(noise: TransportHarness) -> None:
+async def test_timeouts_close_stream_but_keep_connection(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(Held())
     events = north.transport.subscribe()
@@ -203,7 +201,7 @@ async def test_timeouts_end_the_stream_and_keep_the_connection(noise: TransportH
     assert [event.up for event in drain(events)] == [True]
 
 
-async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nursery: trio.Nursery) -> None:
+async def test_slow_link_transfers_both_ways_and_stalled_link_times_out(nursery: trio.Nursery) -> None:
     link = Link(rate=len(PART) / (2 * SHORT_S))
     north, south = await link.between(nursery, echo_payload)
     # The last window of a long request travels without a sign of progress.
@@ -213,7 +211,7 @@ async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nur
         await fails(RequestFailureReason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
 
 
-async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.Nursery) -> None:
+async def test_file_transfer_queues_little_data_ahead_of_votes_on_slow_link(nursery: trio.Nursery) -> None:
     link = Link(rate=1.5 * WINDOW_BYTES_MIN)
     north, south = await link.between(nursery, part)
     async with trio.open_nursery() as transfer:
@@ -225,7 +223,7 @@ async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
-async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
+async def test_connection_survives_stream_closed_mid_response(
     noise: TransportHarness, nursery: trio.Nursery, *, is_relayed: bool
 ) -> None:
     sites = await (
@@ -250,7 +248,7 @@ async def _fetch_for_ever(asker: TransportNode, other: TransportNode) -> bytes:
         await fetch(asker, other)
 
 
-async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(noise: TransportHarness) -> None:
+async def test_peer_restart_fails_pending_request_and_next_request_succeeds(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
@@ -268,7 +266,7 @@ async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(nois
     await fails(RequestFailureReason.CLOSED, fetch(north, south))
 
 
-async def test_an_earlier_release_is_unsupported(noise: TransportHarness) -> None:
+async def test_file_request_to_older_release_fails_as_unsupported(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     south.transport._host.remove_stream_handler(FILES_PROTOCOL)
     await fails(RequestFailureReason.UNSUPPORTED, fetch(north, south))
@@ -296,7 +294,7 @@ async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: tri
     assert held.arrived == [b"second"]
 
 
-async def test_the_asker_sends_nothing_through_a_relay_that_has_not_agreed(
+async def test_requester_sends_no_file_request_through_non_consenting_relay(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
@@ -306,7 +304,7 @@ async def test_the_asker_sends_nothing_through_a_relay_that_has_not_agreed(
     assert await north.request_cosignature(south, b"vote") == b"vote"
 
 
-async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nursery: trio.Nursery) -> None:
+async def test_server_rejects_file_request_through_non_consenting_relay(nursery: trio.Nursery) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
     south.transport.set_file_handler(held := Held())
     consents = north.transport._shared.consents
@@ -316,7 +314,7 @@ async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nurs
     assert held.arrived == []
 
 
-async def test_files_take_the_relay_that_agrees_while_votes_take_another(nursery: trio.Nursery) -> None:
+async def test_files_use_consenting_relay_while_votes_use_another(nursery: trio.Nursery) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
     await until(north.transport.get_peers_without_file_relay)
     willing = await started(nursery, "willing", relays_files=True)

@@ -71,7 +71,7 @@ async def meshed(
     return north, south, ear
 
 
-async def test_one_version_is_spoken_and_none_without_gossip(noise: TransportHarness) -> None:
+async def test_offers_only_meshsub_1_1_and_only_when_gossip_is_enabled(noise: TransportHarness) -> None:
     north = await noise.start("north", echo_payload, topic=TOPIC)
     south = await noise.start("south", echo_payload, topic=TOPIC)
     silent = await noise.start("silent", echo_payload)
@@ -86,7 +86,9 @@ async def test_one_version_is_spoken_and_none_without_gossip(noise: TransportHar
     assert await offers(north, silent, "/meshsub/1.1.0") is None
 
 
-async def test_a_restarted_publisher_is_heard(noise: TransportHarness, nursery: trio.Nursery) -> None:
+async def test_messages_from_restarted_publisher_are_delivered(
+    noise: TransportHarness, nursery: trio.Nursery
+) -> None:
     north, south, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
     # libp2p's own begin with the seconds since 1970, which who says more than one thing a second overtakes.
     assert int.from_bytes(get_gossip(north).running._next_seqno(), "big") > NANOSECONDS
@@ -159,7 +161,7 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_a_lying_member_silences_nobody(
+async def test_malicious_rpcs_do_not_block_other_members_messages(
     noise: TransportHarness, nursery: trio.Nursery, lie: str
 ) -> None:
     liar = await noise.start("liar", echo_payload)
@@ -188,7 +190,7 @@ def signed_by(
     return rpc_pb2.RPC(publish=[said])
 
 
-async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_word(
+async def test_flooding_member_is_rate_limited_without_affecting_others(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     liar = await noise.start("liar", echo_payload)
@@ -237,7 +239,7 @@ async def read_so_far(liar: TransportNode, victim: TransportNode, stream: INetSt
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
+async def test_forged_messages_do_not_consume_claimed_authors_rate_limit(
     noise: TransportHarness, nursery: trio.Nursery, no_more_than_a_burst: None
 ) -> None:
     liar = await noise.start("liar", echo_payload)
@@ -252,7 +254,7 @@ async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     assert b"x" not in [m.payload for m in ear.heard]
 
 
-async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word(
+async def test_forwarder_flood_causes_bounded_signature_checks_and_blocks_no_author(
     noise: TransportHarness,
     nursery: trio.Nursery,
     no_more_than_a_burst: None,
@@ -270,7 +272,7 @@ async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word
     await ear.wait_for_message(b"after")
 
 
-async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
+async def test_duplicates_consume_neither_author_nor_forwarder_rate_limit(
     noise: TransportHarness,
     nursery: trio.Nursery,
     no_more_than_a_burst: None,
@@ -292,7 +294,7 @@ async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
 
 
 @pytest.mark.quick
-async def test_old_messages_said_again_cost_their_author_nothing(
+async def test_replayed_old_messages_do_not_consume_authors_rate_limit(
     noise: TransportHarness,
     nursery: trio.Nursery,
     no_more_than_a_burst: None,
@@ -313,7 +315,7 @@ async def test_old_messages_said_again_cost_their_author_nothing(
 
 
 @pytest.mark.quick
-async def test_numbers_rise_with_time(
+async def test_sequence_numbers_increase_with_time(
     noise: TransportHarness, nursery: trio.Nursery, verified: list[rpc_pb2.Message]
 ) -> None:
     north, _, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
@@ -330,7 +332,7 @@ async def test_numbers_rise_with_time(
 
 
 @pytest.mark.quick
-async def test_a_message_of_two_topics_is_of_another_topic_too(
+async def test_message_with_additional_topic_is_dropped(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     _, _, ear, stream = await beside_a_liar(noise, nursery)
@@ -341,7 +343,7 @@ async def test_a_message_of_two_topics_is_of_another_topic_too(
 
 
 @pytest.mark.quick
-async def test_a_message_that_is_too_long_ends_its_stream_only(
+async def test_oversized_message_does_not_break_connection_or_gossip(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     south, liar, _, stream = await beside_a_liar(noise, nursery)
@@ -351,7 +353,7 @@ async def test_a_message_that_is_too_long_ends_its_stream_only(
 
 
 @pytest.mark.quick
-async def test_peers_named_in_a_prune_are_not_dialled(noise: TransportHarness, nursery: trio.Nursery) -> None:
+async def test_peers_listed_in_prune_are_not_dialed(noise: TransportHarness, nursery: trio.Nursery) -> None:
     south, liar, ear, stream = await beside_a_liar(noise, nursery)
     dialled: list[object] = []
 
@@ -369,7 +371,7 @@ async def test_peers_named_in_a_prune_are_not_dialled(noise: TransportHarness, n
     assert ear.heard == []
 
 
-async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
+async def test_gossip_restarts_after_crash_without_affecting_requests(
     noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_gossip, "RESTART_DELAY_S", 0.1)
@@ -395,7 +397,7 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     await publish_until_received(north, ear, b"after")
 
 
-async def test_no_thread_is_left_behind(noise: TransportHarness) -> None:
+async def test_stopping_gossip_leaks_no_threads(noise: TransportHarness) -> None:
     before = threading.active_count()
     north = await noise.start("north", echo_payload, topic=TOPIC)
     south = await noise.start("south", echo_payload, topic=TOPIC)

@@ -138,7 +138,7 @@ async def asks(
     return None
 
 
-async def test_members_meet_through_the_one_that_can_be_reached(
+async def test_members_connect_through_only_reachable_member(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     # Circuits have streams of their own, beside these.
@@ -154,7 +154,7 @@ async def test_members_meet_through_the_one_that_can_be_reached(
     assert (hub.transport.get_relayed_peers(), hub.transport.get_dialed_peers()) == ({}, frozenset())
 
 
-async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
+async def test_relay_sees_no_plaintext_of_requests_or_gossip(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = bytearray()
@@ -175,7 +175,7 @@ async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     assert not any(word in seen for word in (b"a secret", b"/comity/", b"/meshsub"))
 
 
-async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
+async def test_tampered_byte_closes_circuit_without_blaming_peer(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     meddle(monkeypatch, lambda data: data[:-1] + bytes([data[-1] ^ 1]) if len(data) > 2_000 else data)
@@ -199,7 +199,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
 
 
 @pytest.mark.quick
-async def test_a_message_added_inside_a_frame_ends_the_circuit(
+async def test_message_injected_inside_frame_closes_circuit(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """yamux itself would read on, and take the end of the request for a header."""
@@ -220,7 +220,7 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
 
 
 @pytest.mark.quick
-async def test_a_relay_cannot_pose_as_a_peer(noise: TransportHarness) -> None:
+async def test_relay_cannot_impersonate_peer(noise: TransportHarness) -> None:
     north, south, hub = await three(noise)
     swarm = inside(hub)._swarm
     stream = await open_stream(get_direct_connection(swarm, derive_peer_id(north.key)), [RELAYED_PROTOCOL])
@@ -231,7 +231,7 @@ async def test_a_relay_cannot_pose_as_a_peer(noise: TransportHarness) -> None:
     await through(hub.name, north, south)
 
 
-async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
+async def test_relay_that_drops_traffic_or_stops_is_replaced(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drops = trio.Event()
@@ -256,7 +256,7 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     await through(late.name, north, south)
 
 
-async def test_a_frozen_relay_is_replaced(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frozen_relay_is_replaced(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libp2p_relay, "TICK_S", 0.2)
     north, south, second = [await noise.start(name, echo_payload) for name in ("north", "south", "second")]
     ends = [word for end in (north, south) for word in (end.name, end.key.hex())]
@@ -279,7 +279,7 @@ async def test_a_frozen_relay_is_replaced(noise: TransportHarness, monkeypatch: 
             await process.wait()
 
 
-async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
+async def test_relay_is_used_for_unresponsive_address_until_direct_dial_works(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_relay, "LINGER_TICKS", 1_000)
@@ -316,7 +316,7 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
 
 
 @pytest.mark.quick
-async def test_a_relay_serves_only_two_members_of_one_coalition(
+async def test_relay_connects_only_members_of_same_coalition(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     north, south, hub = await three(noise)
@@ -355,7 +355,7 @@ async def test_coalitions_share_a_circuit(noise: TransportHarness, nursery: trio
 
 
 @pytest.mark.parametrize("bound", ["CIRCUITS_PER_PEER_MAX", "CIRCUITS_MAX"])
-async def test_a_relay_keeps_its_bounds(
+async def test_relay_enforces_circuit_limits(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
     monkeypatch.setattr(libp2p_relay, bound, 1)
@@ -372,7 +372,7 @@ async def test_a_relay_keeps_its_bounds(
     assert (await asks(west, hub, south) is None) is (bound == "CIRCUITS_MAX")
 
 
-async def test_a_stalled_circuit_holds_up_no_other(
+async def test_stalled_circuit_does_not_block_other_circuits(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, south, west, hub = [
@@ -405,7 +405,7 @@ async def test_a_stalled_circuit_holds_up_no_other(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_that_ignores_a_window_is_disconnected(noise: TransportHarness) -> None:
+async def test_peer_ignoring_flow_control_window_is_disconnected(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     inside(south)._host.set_stream_handler(RELAY_PROTOCOL, never_read)
     conn = get_direct_connection(inside(north)._swarm, derive_peer_id(south.key))
@@ -418,7 +418,7 @@ async def test_a_peer_that_ignores_a_window_is_disconnected(noise: TransportHarn
 
 
 @pytest.mark.quick
-async def test_a_cancelled_write_leaves_with_the_next() -> None:
+async def test_canceled_write_is_flushed_with_next_write() -> None:
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         stream = await trio.open_tcp_stream(*server.getsockname())

@@ -167,7 +167,7 @@ async def wait_while(condition: Callable[[], object]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("security", ["noise", "tls"])
-async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, security: str) -> None:
+async def test_connection_uses_configured_security_protocol(nursery: trio.Nursery, security: str) -> None:
     north, south = await TransportHarness(security, nursery).start_pair(echo_payload, echo_payload)
     swarm = swarm_of(north)
     connections = swarm.get_connections(derive_peer_id(south.key))
@@ -180,7 +180,7 @@ async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, securit
 
 
 @pytest.mark.slow
-async def test_a_node_that_prefers_tls_meets_one_that_knows_noise_only(nursery: trio.Nursery) -> None:
+async def test_tls_node_connects_to_noise_only_node(nursery: trio.Nursery) -> None:
     for first, second in (("noise", "tls"), ("tls", "noise")):
         a, b = sort_by_public_key("north", "south")
         dialler = await TransportHarness(first, nursery).start(a, echo_payload)
@@ -193,7 +193,7 @@ async def test_a_node_that_prefers_tls_meets_one_that_knows_noise_only(nursery: 
         await dialled.stop()
 
 
-async def test_a_stranger_on_the_wire_gets_no_stream(noise: TransportHarness, bare: Bare) -> None:
+async def test_unknown_peer_cannot_open_stream(noise: TransportHarness, bare: Bare) -> None:
     """The handshake proves that it is a stranger, and the connection ends there."""
     north = await noise.start("north", echo_payload)
     # Whether the dial still succeeds depends on who is quicker: the refusal comes after the handshake.
@@ -205,7 +205,7 @@ async def test_a_stranger_on_the_wire_gets_no_stream(noise: TransportHarness, ba
     assert tcp_sockets(swarm_of(north)) == []
 
 
-async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: TransportHarness) -> None:
+async def test_member_is_identified_by_key_not_address(noise: TransportHarness) -> None:
     """Another node answers at a member's address: nothing is ever said to it."""
     first, second = sort_by_public_key("north", "south")
     north = await noise.start(first, echo_payload)
@@ -221,7 +221,7 @@ async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Transp
 
 
 @pytest.mark.slow
-async def test_two_that_dial_each_other_at_once_are_connected(noise: TransportHarness) -> None:
+async def test_peers_dialing_each_other_simultaneously_connect(noise: TransportHarness) -> None:
     north = await noise.start("north", echo_payload)
     south = await noise.start("south", echo_payload)
     for one, other in ((north, south), (south, north)):
@@ -243,7 +243,7 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: TransportHa
 
 
 @pytest.mark.slow
-async def test_a_node_that_only_dials_out_can_be_asked(
+async def test_outbound_only_node_can_receive_requests(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     """Whichever of the two has the smaller key."""
@@ -263,7 +263,7 @@ async def test_a_node_that_only_dials_out_can_be_asked(
         await outer.stop()
 
 
-async def test_a_peer_that_connects_ends_the_pause(
+async def test_inbound_connection_interrupts_redial_backoff(
     noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
@@ -278,7 +278,7 @@ async def test_a_peer_that_connects_ends_the_pause(
     await outer.wait_for_peer(inner)
 
 
-async def test_each_of_several_addresses_is_tried(noise: TransportHarness) -> None:
+async def test_dial_falls_back_to_next_address(noise: TransportHarness) -> None:
     north, south = await dialler_and_target(noise)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -287,14 +287,16 @@ async def test_each_of_several_addresses_is_tried(noise: TransportHarness) -> No
         await north.wait_for_peer(south)
 
 
-async def test_a_name_is_resolved_by_the_system(noise: TransportHarness) -> None:
+async def test_dns_address_is_resolved_by_system_resolver(noise: TransportHarness) -> None:
     north, south = await dialler_and_target(noise)
     address = f"/dns4/localhost/tcp/{port_of(south.peer.addresses[0])}"
     north.transport.set_peers([Peer(south.name, south.key, (address,))])
     await north.wait_for_peer(south)
 
 
-async def test_a_new_address_ends_the_pause(noise: TransportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_address_interrupts_redial_backoff(
+    noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 60.0)
     north, south = await dialler_and_target(noise)
@@ -304,7 +306,7 @@ async def test_a_new_address_ends_the_pause(noise: TransportHarness, monkeypatch
     await north.wait_for_peer(south)
 
 
-async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
+async def test_redial_backoff_is_exponential_with_jitter() -> None:
     def pauses(seed: int) -> list[float]:
         transport = Libp2pTransport(derive_seed("north"), [], echo_payload, Random(seed))
         return [transport._compute_backoff_s(failures) for failures in range(20)]
@@ -316,7 +318,7 @@ async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
 
 
 @pytest.mark.slow
-async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, north: TransportNode) -> None:
+async def test_repeated_reconnects_leak_no_resources(bare: Bare, north: TransportNode) -> None:
     swarm = swarm_of(north)
     visitor = derive_peer_id(derive_public_key("visitor"))
 
@@ -342,9 +344,7 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, no
 
 
 @pytest.mark.slow
-async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
-    bare: Bare, north: TransportNode
-) -> None:
+async def test_per_peer_connection_limit_evicts_oldest_connections(bare: Bare, north: TransportNode) -> None:
     bare.swarm.connection_config.max_connections_per_peer = 100
     dialled: list[INetConn] = []
     with trio.fail_after(DEADLINE_S):
@@ -357,7 +357,7 @@ async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
     assert len(swarm_of(north).get_connections()) == CONNECTIONS_PER_PEER_MAX
 
 
-async def test_the_connection_of_a_removed_peer_is_closed(noise: TransportHarness) -> None:
+async def test_removing_peer_closes_its_connection(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     north.transport.set_peers([])
     assert tcp_sockets(swarm_of(north)) == []
@@ -369,7 +369,7 @@ async def test_the_connection_of_a_removed_peer_is_closed(noise: TransportHarnes
     await wait_while(lambda: north.transport._nursery.child_tasks)
 
 
-async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: TransportNode) -> None:
+async def test_per_peer_stream_limit_is_enforced(bare: Bare, north: TransportNode) -> None:
     await bare.connect(north)
     held = [await bare.swarm.new_stream(derive_peer_id(north.key)) for _ in range(STREAMS_PER_PEER_MAX)]
     for stream in held:
@@ -383,7 +383,7 @@ async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Transp
     assert (await bare.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
 
 
-async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: TransportNode) -> None:
+async def test_new_request_stream_replaces_previous_stream(bare: Bare, north: TransportNode) -> None:
     """A peer that asks on a new stream has given up the old one, whether we know of its end or not."""
     await bare.connect(north)
     first = await bare.stream(north)
@@ -398,7 +398,9 @@ async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: Tran
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("protocol", ["/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", ""])
-async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, north: TransportNode) -> None:
+async def test_default_libp2p_protocols_are_not_offered(
+    bare: Bare, protocol: str, north: TransportNode
+) -> None:
     await bare.connect(north)
     with pytest.raises(StreamFailure):
         await bare.stream(north, TProtocol(protocol))
@@ -406,7 +408,7 @@ async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, no
 
 
 @pytest.mark.parametrize("security", ["noise", "tls"])
-async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security) -> None:
+async def test_host_offers_only_secure_channels(security: libp2p_host.Security) -> None:
     swarm = build_host(derive_seed("north"), security).get_network()
     assert isinstance(swarm, MembersSwarm)
     offered = list(swarm.upgrader.security_multistream.transports)
@@ -415,7 +417,7 @@ async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security
     assert PLAINTEXT_PROTOCOL_ID not in offered
 
 
-async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: TransportHarness) -> None:
+async def test_sockets_set_nodelay_keepalive_and_user_timeout(noise: TransportHarness) -> None:
     north, south = await noise.start_pair(echo_payload, echo_payload)
     near, far = (tcp_sockets(swarm_of(site)) for site in (north, south))
     assert near
@@ -460,7 +462,7 @@ async def through_a_relay(
 
 
 @pytest.mark.slow
-async def test_a_silent_connection_is_replaced(
+async def test_unresponsive_connection_is_replaced(
     noise: TransportHarness, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "SILENT_S_MIN", 0.0)
@@ -476,7 +478,7 @@ async def test_a_silent_connection_is_replaced(
 
 
 @pytest.mark.slow
-async def test_stopping_is_quick_with_a_peer_that_does_not_read(
+async def test_stop_does_not_block_on_peer_that_never_reads(
     noise: TransportHarness, nursery: trio.Nursery
 ) -> None:
     """The socket is full, so that every farewell would block."""
@@ -491,14 +493,14 @@ async def test_stopping_is_quick_with_a_peer_that_does_not_read(
     assert trio.current_time() - began < libp2p_host.CLOSE_TIMEOUT_S / 2
 
 
-async def test_a_port_in_use_is_an_error(noise: TransportHarness) -> None:
+async def test_port_in_use_raises_config_error(noise: TransportHarness) -> None:
     north = await noise.start("north", echo_payload)
     second = Libp2pTransport(derive_seed("south"), north.peer.addresses, echo_payload, Random(1))
     with trio.fail_after(DEADLINE_S), pytest.raises(ConfigError, match="Cannot listen on"):
         await second.run()
 
 
-async def test_an_address_of_another_machine_is_an_error() -> None:
+async def test_non_local_listen_address_raises_config_error() -> None:
     for address in ("/ip4/192.0.2.1/tcp/0", "/ip4/192.0.2.1/tcp/4001"):
         transport = Libp2pTransport(derive_seed("north"), [address], echo_payload, Random(1))
         with trio.fail_after(DEADLINE_S), pytest.raises((ConfigError, ExceptionGroup)) as caught:
@@ -508,7 +510,7 @@ async def test_an_address_of_another_machine_is_an_error() -> None:
         await Libp2pTransport(derive_seed("north"), ["/dns4/localhost/tcp/0"], echo_payload, Random(1)).run()
 
 
-async def test_late_arrivals_at_a_closed_nursery_are_no_failure() -> None:
+async def test_closed_nursery_error_during_shutdown_is_suppressed() -> None:
     async def stop_with(*errors: Exception) -> None:
         host = build_host(derive_seed("north"), "noise")
         swarm = host.get_network()
@@ -524,7 +526,7 @@ async def test_late_arrivals_at_a_closed_nursery_are_no_failure() -> None:
     assert not caught.group_contains(RuntimeError, match="closed")
 
 
-async def test_errors_of_libp2p_are_translated_and_cancellation_is_not() -> None:
+async def test_libp2p_errors_become_transport_errors_but_cancellation_propagates() -> None:
     for error in (KeyError("x"), RuntimeError("x"), ExceptionGroup("x", [ValueError("y")])):
         with pytest.raises(TransportError), translate_libp2p_errors("here"):
             raise error
@@ -533,7 +535,7 @@ async def test_errors_of_libp2p_are_translated_and_cancellation_is_not() -> None
     assert scope.cancelled_caught
 
 
-async def test_keys_that_are_none_are_refused() -> None:
+async def test_rejects_keys_of_wrong_length() -> None:
     with pytest.raises(ConfigError):
         build_host(b"short", "noise")
     with pytest.raises(ConfigError):

@@ -30,9 +30,7 @@ async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> li
     return sites
 
 
-async def test_a_message_takes_the_time_that_it_is_told(
-    autojump_clock: MockClock, nursery: trio.Nursery
-) -> None:
+async def test_messages_are_delayed_as_configured(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1), delay_s=(2.0, 3.0))
     a, b = await meet(network, nursery, "a", "b")
     began = trio.current_time()
@@ -40,7 +38,9 @@ async def test_a_message_takes_the_time_that_it_is_told(
     assert 4.0 <= trio.current_time() - began <= 6.0
 
 
-async def test_equal_seeds_lose_and_delay_alike(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_same_seed_reproduces_losses_and_delays(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
     async def history(seed: int) -> list[tuple[float, bool]]:
         network = MemoryNetwork(Random(seed), delay_s=(0.0, 1.0), loss_ppm=300_000)
         async with trio.open_nursery() as running:
@@ -63,7 +63,7 @@ async def test_equal_seeds_lose_and_delay_alike(autojump_clock: MockClock, nurse
     assert 5 < sum(arrived for _, arrived in first) < 25
 
 
-async def test_a_partition_separates_and_heals(nursery: trio.Nursery) -> None:
+async def test_network_partition_separates_peers_until_healed(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
     a, b, c = await meet(network, nursery, "a", "b", "c")
     network.partition([a.peer, b.peer])
@@ -78,7 +78,9 @@ async def test_a_partition_separates_and_heals(nursery: trio.Nursery) -> None:
     assert await c.request_cosignature(a, b"x") == b"x"
 
 
-async def test_a_partition_ends_what_is_under_way(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_network_partition_fails_in_flight_requests(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
     network = MemoryNetwork(Random(1), delay_s=(1.0, 1.0))
     a, b = await meet(network, nursery, "a", "b")
 
@@ -92,7 +94,7 @@ async def test_a_partition_ends_what_is_under_way(autojump_clock: MockClock, nur
     assert caught.value.reason is RequestFailureReason.CLOSED
 
 
-async def test_who_floods_by_gossip_is_heard_at_its_pace(
+async def test_gossip_flood_is_rate_limited_per_author(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     network = MemoryNetwork(Random(1))
@@ -109,7 +111,7 @@ async def test_who_floods_by_gossip_is_heard_at_its_pace(
     await ear.wait_for_message(b"a word")
 
 
-async def test_two_nodes_of_one_key_do_not_run_at_once(nursery: trio.Nursery) -> None:
+async def test_rejects_second_running_node_with_same_key(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
     await meet(network, nursery, "a")
     with pytest.raises(ExceptionGroup) as caught:

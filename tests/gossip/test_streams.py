@@ -113,7 +113,7 @@ def requester() -> tuple[Wire, RequestStream, list[object]]:
     return wire, RequestStream(PEER, wire, ConnectionLimits()), []
 
 
-async def test_frames_that_wait_together_leave_in_one_write() -> None:
+async def test_queued_frames_are_batched_into_one_write() -> None:
     wire, stream, answers = requester()
     async with running(stream), trio.open_nursery() as asking:
         wire.gate = trio.Event()
@@ -132,7 +132,7 @@ async def test_frames_that_wait_together_leave_in_one_write() -> None:
     assert not any(isinstance(answer, RequestFailureReason) for answer in answers)
 
 
-async def test_a_request_that_timed_out_unsent_is_never_sent(autojump_clock: MockClock) -> None:
+async def test_request_that_times_out_in_queue_is_never_sent(autojump_clock: MockClock) -> None:
     wire, stream, answers = requester()
     wire.gate = trio.Event()
     async with running(stream):
@@ -146,7 +146,7 @@ async def test_a_request_that_timed_out_unsent_is_never_sent(autojump_clock: Moc
     assert len(wire.frames()) == 1
 
 
-async def test_a_silent_connection_is_given_up(autojump_clock: MockClock) -> None:
+async def test_stream_closes_after_consecutive_timeouts(autojump_clock: MockClock) -> None:
     """A word in between, even one that answers nothing, shows that the other end lives."""
     wire, stream, answers = requester()
     async with running(stream, 60) as ended:
@@ -165,7 +165,7 @@ async def test_a_silent_connection_is_given_up(autojump_clock: MockClock) -> Non
         assert answers[-1] is RequestFailureReason.CLOSED
 
 
-async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -> None:
+async def test_very_short_timeouts_do_not_close_stream(autojump_clock: MockClock) -> None:
     _, stream, answers = requester()
     async with running(stream, 60) as ended:
         for _ in range(10 * SILENT_TIMEOUTS_MAX):
@@ -182,7 +182,7 @@ async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -
     [b"\xff" * 8, encode_frame(request(0)), b"\x00\x00\x00\x01\xc0"],
     ids=["too long", "a request", "no frame"],
 )
-async def test_a_peer_that_answers_against_the_rules_ends_the_stream(hostile: bytes) -> None:
+async def test_invalid_response_frame_closes_stream(hostile: bytes) -> None:
     wire, stream, answers = requester()
     async with running(stream) as ended, trio.open_nursery() as asking:
         asking.start_soon(ask, stream, b"", answers)
@@ -194,7 +194,7 @@ async def test_a_peer_that_answers_against_the_rules_ends_the_stream(hostile: by
 
 
 @pytest.mark.parametrize("how", ["end", "snap"])
-async def test_requests_end_when_the_stream_ends(how: str) -> None:
+async def test_pending_requests_fail_when_stream_closes(how: str) -> None:
     wire, stream, answers = requester()
     async with running(stream) as ended, trio.open_nursery() as asking:
         asking.start_soon(ask, stream, b"", answers)
@@ -205,7 +205,7 @@ async def test_requests_end_when_the_stream_ends(how: str) -> None:
     assert answers == [RequestFailureReason.CLOSED] * 2
 
 
-async def test_a_peer_says_no_reason_that_is_not_its_to_say() -> None:
+async def test_peer_cannot_report_local_only_failure_reasons() -> None:
     """Whether it is a member, or was reached, is not for the peer to say."""
     wire, stream, answers = requester()
     said = [b"busy", b"too_large", b"not_a_member", b"timeout", b"\xff", b""]
@@ -223,7 +223,7 @@ async def test_a_peer_says_no_reason_that_is_not_its_to_say() -> None:
     ]
 
 
-async def test_a_second_answer_is_ignored() -> None:
+async def test_duplicate_and_unsolicited_responses_are_ignored() -> None:
     wire, stream, answers = requester()
     async with running(stream), trio.open_nursery() as asking:
         asking.start_soon(ask, stream, b"", answers)
@@ -239,7 +239,7 @@ async def test_a_second_answer_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("hostile", [b"\xff" * 8, encode_frame(response(0))], ids=["too long", "an answer"])
-async def test_a_peer_that_asks_against_the_rules_ends_the_stream(hostile: bytes) -> None:
+async def test_invalid_request_frame_closes_stream(hostile: bytes) -> None:
     wire = Wire()
     async with running(ResponseStream(PEER, wire, echo_payload, ConnectionLimits())) as ended:
         wire.say(request(0, b"fine"))
@@ -248,7 +248,7 @@ async def test_a_peer_that_asks_against_the_rules_ends_the_stream(hostile: bytes
         await ended.wait()
 
 
-async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
+async def test_peer_that_never_reads_responses_is_disconnected() -> None:
     """Requests keep their places until their answers are written; then come refusals, and at last the end."""
     wire = Wire()
     wire.gate = trio.Event()
@@ -268,7 +268,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
     assert asked == 4
 
 
-async def test_a_handler_that_hangs_gives_its_place_back(autojump_clock: MockClock) -> None:
+async def test_hanging_handler_times_out_and_frees_its_slot(autojump_clock: MockClock) -> None:
     wire = Wire()
     async with running(ResponseStream(PEER, wire, never, ConnectionLimits(in_flight=1)), 3 * HANDLER_S_MAX):
         began = trio.current_time()
@@ -280,7 +280,7 @@ async def test_a_handler_that_hangs_gives_its_place_back(autojump_clock: MockClo
         assert (await wire.heard(3))[2] == Frame(FrameKind.FAILURE, 2, b"failed")
 
 
-async def test_what_a_handler_raises_stays_here(caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_exception_details_are_not_sent_to_peer(caplog: pytest.LogCaptureFixture) -> None:
     async def fails(_peer: str, payload: bytes) -> bytes:
         raise RuntimeError("the password is 1234")
 

@@ -55,7 +55,7 @@ async def fails(reason: RequestFailureReason, request: Awaitable[bytes]) -> None
     assert caught.value.reason is reason
 
 
-async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: TransportHarness) -> None:
+async def test_request_gets_response_and_handler_receives_sender_name(road: TransportHarness) -> None:
     async def greet(peer: str, payload: bytes) -> bytes:
         return b"%s from %s" % (payload, peer.encode())
 
@@ -64,13 +64,13 @@ async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: Transp
     assert await south.request_cosignature(north, b"") == b" from " + south.name.encode()
 
 
-async def test_a_mebibyte_goes_both_ways(road: TransportHarness) -> None:
+async def test_one_mebibyte_payload_round_trips(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     payload = os.urandom(1 << 20)
     assert await north.request_cosignature(south, payload) == payload
 
 
-async def test_many_requests_at_once_are_not_mixed(road: TransportHarness) -> None:
+async def test_concurrent_requests_get_matching_responses(road: TransportHarness) -> None:
     """Large and small, answered in another order than asked, in both directions."""
     gates: dict[bytes, trio.Event] = {bytes([n]): trio.Event() for n in range(24)}
     waiting = 0
@@ -106,7 +106,7 @@ async def test_many_requests_at_once_are_not_mixed(road: TransportHarness) -> No
     assert all(answer == payload[::-1] for (_, payload), answer in answers.items())
 
 
-async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: TransportHarness) -> None:
+async def test_late_response_after_timeout_is_not_delivered_to_next_request(road: TransportHarness) -> None:
     gate = Gate()
     north, south = await road.start_pair(echo_payload, gate)
     with pytest.raises(RequestError) as caught:
@@ -118,7 +118,7 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Tra
 
 
 @pytest.mark.quick
-async def test_an_unknown_peer_is_not_a_member(road: TransportHarness) -> None:
+async def test_request_to_unknown_peer_fails_as_not_a_member(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     await fails(
         RequestFailureReason.NOT_A_MEMBER,
@@ -128,7 +128,7 @@ async def test_an_unknown_peer_is_not_a_member(road: TransportHarness) -> None:
 
 
 @pytest.mark.quick
-async def test_a_peer_that_is_down_is_unreachable_at_once(road: TransportHarness) -> None:
+async def test_request_to_stopped_peer_fails_immediately_as_unreachable(road: TransportHarness) -> None:
     north = await road.start("north", echo_payload)
     south = await road.start("south", echo_payload)
     peer = south.peer
@@ -140,7 +140,7 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: TransportHarness
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-async def test_a_stranger_is_refused(road: TransportHarness) -> None:
+async def test_rejects_connection_from_unlisted_peer(road: TransportHarness) -> None:
     """The stranger dials first, and the others have long met when it is looked at again."""
     stranger_name, north_name, south_name = sort_by_public_key("north", "south", "stranger")
     gate = Gate()
@@ -161,7 +161,7 @@ async def test_a_stranger_is_refused(road: TransportHarness) -> None:
     assert await stranger.request_cosignature(north, b"again") == b"again"
 
 
-async def test_a_peer_that_restarts_is_connected_again(road: TransportHarness) -> None:
+async def test_reconnects_after_peer_restarts(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     events = north.transport.subscribe()
     assert list(drain(events)) == [PeerEvent(south.name, up=True)]
@@ -179,7 +179,7 @@ async def test_a_peer_that_restarts_is_connected_again(road: TransportHarness) -
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: TransportHarness) -> None:
+async def test_removing_peer_disconnects_it_and_fails_pending_requests(road: TransportHarness) -> None:
     gate = Gate()
     north, south = await road.start_pair(echo_payload, gate)
     with trio.fail_after(DEADLINE_S):
@@ -198,7 +198,7 @@ async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Transpo
     assert await north.request_cosignature(south, b"again") == b"again"
 
 
-async def test_requests_end_when_the_peer_stops(road: TransportHarness) -> None:
+async def test_pending_requests_fail_when_peer_stops(road: TransportHarness) -> None:
     gate = Gate()
     north, south = await road.start_pair(echo_payload, gate)
     with trio.fail_after(DEADLINE_S):
@@ -208,7 +208,7 @@ async def test_requests_end_when_the_peer_stops(road: TransportHarness) -> None:
             await south.stop()
 
 
-async def test_more_than_the_peer_allows_is_answered_busy(road: TransportHarness) -> None:
+async def test_requests_over_peer_in_flight_limit_fail_as_busy(road: TransportHarness) -> None:
     gate = Gate()
     north, south = await road.start_pair(
         echo_payload, gate, bounds=(ConnectionLimits(in_flight=5), ConnectionLimits(in_flight=2))
@@ -233,7 +233,7 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: TransportHarness
     assert await north.request_cosignature(south, b"later") == b"later"
 
 
-async def test_more_than_our_own_window_waits_for_a_place(road: TransportHarness) -> None:
+async def test_requests_over_local_in_flight_limit_are_queued(road: TransportHarness) -> None:
     gate = Gate()
     north, south = await road.start_pair(
         echo_payload, gate, bounds=(ConnectionLimits(in_flight=2), ConnectionLimits())
@@ -258,7 +258,7 @@ async def test_more_than_our_own_window_waits_for_a_place(road: TransportHarness
 
 
 @pytest.mark.quick
-async def test_what_is_larger_than_a_frame_is_refused(
+async def test_rejects_request_or_response_larger_than_frame(
     road: TransportHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def tenfold(_peer: str, payload: bytes) -> bytes:
@@ -272,7 +272,7 @@ async def test_what_is_larger_than_a_frame_is_refused(
     assert await north.request_cosignature(south, b"1") == b"1" * 10
 
 
-async def test_a_handler_that_fails_fails_one_request_only(
+async def test_handler_exception_fails_only_that_request(
     road: TransportHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def picky(_peer: str, payload: bytes) -> bytes:
@@ -288,7 +288,7 @@ async def test_a_handler_that_fails_fails_one_request_only(
     assert await north.request_cosignature(south, b"good") == b"good"
 
 
-async def test_a_transport_that_does_not_run_reaches_nobody(road: TransportHarness) -> None:
+async def test_stopped_transport_reports_peers_as_unreachable(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     await north.stop()
     assert north.transport.get_connected_peers() == frozenset()
@@ -296,7 +296,9 @@ async def test_a_transport_that_does_not_run_reaches_nobody(road: TransportHarne
 
 
 @pytest.mark.quick
-async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: TransportHarness) -> None:
+async def test_set_peers_rejects_duplicate_identities_and_keeps_existing_peers(
+    road: TransportHarness,
+) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     twice = [south.peer, Peer(south.name, derive_public_key("other"))]
     one_key = [south.peer, Peer(build_peer_name("other"), south.key)]
@@ -306,7 +308,7 @@ async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: Tra
     assert await north.request_cosignature(south, b"still") == b"still"
 
 
-async def test_a_new_key_under_an_old_name_is_another_node(road: TransportHarness) -> None:
+async def test_changing_peer_key_disconnects_node_with_old_key(road: TransportHarness) -> None:
     north, south = await road.start_pair(echo_payload, echo_payload)
     north.transport.set_peers([Peer(south.name, derive_public_key("other"), south.peer.addresses)])
     assert north.transport.get_connected_peers() == frozenset()

@@ -34,7 +34,7 @@ async def fault_of(site: TransportNode, other: str, wanted: ConnectionFault) -> 
     return site.transport.get_peer_faults()[other]
 
 
-async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: TransportHarness) -> None:
+async def test_stopped_peer_is_reported_as_unreachable(noise: TransportHarness) -> None:
     north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     peer = south.peer
     await south.stop()
@@ -42,7 +42,7 @@ async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: TransportHa
     await fault_of(north, south.name, ConnectionFault.UNREACHABLE)
 
 
-async def test_another_node_at_an_address_is_a_fault_of_identity(noise: TransportHarness) -> None:
+async def test_different_node_at_peer_address_is_reported_as_key_mismatch(noise: TransportHarness) -> None:
     north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     (address,) = south.peer.addresses
     north.transport.set_peers([Peer(south.name, derive_public_key("another"), (address,))])
@@ -50,7 +50,7 @@ async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Transpor
     assert found.detail == address
 
 
-async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: TransportHarness) -> None:
+async def test_reports_rejection_until_peer_lists_our_key(noise: TransportHarness) -> None:
     north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
     north.transport.set_peers([south.peer])
     await fault_of(north, south.name, ConnectionFault.TURNED_AWAY)
@@ -59,7 +59,7 @@ async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: TransportH
     assert north.transport.get_peer_faults() == {}
 
 
-async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
+async def test_duplicate_node_key_is_detected_by_both_nodes_and_their_peer(
     noise: TransportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.gossip.libp2p_transport.PAUSE_S_MAX", 0.4)

@@ -37,7 +37,7 @@ NORTH = build_peer_name("north")
         ("/dns/localhost/tcp/0", ("dns", "localhost", 0)),
     ],
 )
-def test_an_address_is_parsed(address: str, parsed: tuple[str, str, int]) -> None:
+def test_parses_valid_address(address: str, parsed: tuple[str, str, int]) -> None:
     assert parse_address(address) == parsed
 
 
@@ -62,14 +62,14 @@ def test_an_address_is_parsed(address: str, parsed: tuple[str, str, int]) -> Non
         "/unix/tmp/tcp/4001",
     ],
 )
-def test_what_is_not_a_tcp_address_is_refused(address: str) -> None:
+def test_rejects_invalid_tcp_address(address: str) -> None:
     with pytest.raises(ConfigError):
         parse_address(address)
 
 
 @pytest.mark.slow
 @given(st.text(max_size=40))
-def test_any_text_is_an_address_or_a_config_error(text: str) -> None:
+def test_any_string_parses_as_address_or_raises_config_error(text: str) -> None:
     for address in (text, f"/ip4/{text}/tcp/1", f"/ip6/{text}/tcp/1", f"/dns/{text}/tcp/1"):
         try:
             kind, host, port = parse_address(address)
@@ -78,7 +78,7 @@ def test_any_text_is_an_address_or_a_config_error(text: str) -> None:
         assert address == f"/{kind}/{host}/tcp/{port}"
 
 
-def test_a_peer_is_well_formed_by_construction() -> None:
+def test_peer_constructor_validates_name_key_and_addresses() -> None:
     good = Peer(NORTH, derive_public_key("north"), ("/ip4/192.0.2.7/tcp/4001",))
     assert good.name == NORTH
     for name, key, addresses in (
@@ -93,14 +93,14 @@ def test_a_peer_is_well_formed_by_construction() -> None:
             Peer(name, key, addresses)
 
 
-def test_bounds_only_narrow() -> None:
+def test_bounds_must_be_positive_and_within_defaults() -> None:
     assert ConnectionLimits() == ConnectionLimits(FRAME_BYTES_MAX, IN_FLIGHT_MAX)
     for frame_bytes, in_flight in ((0, 1), (1, 0), (FRAME_BYTES_MAX + 1, 1), (1, IN_FLIGHT_MAX + 1)):
         with pytest.raises(ConfigError):
             ConnectionLimits(frame_bytes, in_flight)
 
 
-def test_more_peers_than_a_node_can_hold_are_refused() -> None:
+def test_rejects_more_peers_than_limit() -> None:
     peers = [Peer(f"spiffe://m{n}.example/node/n", n.to_bytes(32, "big")) for n in range(PEERS_MAX + 1)]
     assert len(validate_peers(peers[1:], derive_public_key("north"))) == PEERS_MAX
     with pytest.raises(ConfigError):
@@ -108,7 +108,7 @@ def test_more_peers_than_a_node_can_hold_are_refused() -> None:
 
 
 @pytest.mark.trio
-async def test_a_subscriber_begins_with_who_is_there_and_hears_each_change_once() -> None:
+async def test_subscriber_receives_current_peers_and_then_each_change_once() -> None:
     presence = PresenceTracker()
     presence.set_peer_connected("b", up=True)
     presence.set_peer_connected("a", up=True)
@@ -121,7 +121,7 @@ async def test_a_subscriber_begins_with_who_is_there_and_hears_each_change_once(
 
 
 @pytest.mark.trio
-async def test_a_subscriber_that_falls_behind_is_told_so_and_holds_nobody_up() -> None:
+async def test_slow_subscriber_is_closed_without_blocking_others() -> None:
     presence = PresenceTracker()
     slow, gone, quick = presence.subscribe(), presence.subscribe(), presence.subscribe()
     gone.close()
@@ -135,7 +135,7 @@ async def test_a_subscriber_that_falls_behind_is_told_so_and_holds_nobody_up() -
 
 
 @pytest.mark.slow
-def test_importing_the_roads_imports_no_libp2p() -> None:
+def test_importing_transport_modules_does_not_import_libp2p() -> None:
     program = (
         "import sys, comity.gossip, comity.gossip.transport, comity.gossip.framing, comity.gossip.streams; "
         "sys.exit('libp2p' in sys.modules or 'multiaddr' in sys.modules)"

@@ -85,7 +85,7 @@ def versions(folder):
         ("dbt", "dbt"),
     ],
 )
-def test_a_contract_holds(choice, contract, tmp_path):
+def test_contract_suite_passes_with_dependency_versions(choice, contract, tmp_path):
     folder = programs(choice)
     print(versions(folder))  # noqa: T201  # pytest shows it after a failure, and with -s
     # Packages of such different ages warn about each other.

@@ -135,7 +135,7 @@ def place():
         yield folder
 
 
-async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
+async def test_browser_key_survives_restart_and_approves_step(place, tmp_path):
     async with run_members_with_web_ui(place) as houses:
         asked = await submit_deferred_step(houses[NORTH])
         with firefox(tmp_path) as browser:
@@ -158,7 +158,7 @@ async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
             ).outcome == "execute"
 
 
-async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path):
+async def test_approver_previews_and_releases_result_with_imported_key(place, tmp_path):
     release = Release("health", (SOUTH,), (OFFICER,), each_version=True)
     policy = build_policy_body(PERMITS, assets=(AssetRule("*/visits", "health"),), releases=(release,))
     homes = create_coalition(place, (NORTH, SOUTH), policy=policy)

@@ -124,7 +124,7 @@ def has_the_person(server, name):
     return any(MARKER.encode() in data for data in read_all_object_versions(server, name))
 
 
-def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch, tmp_path_factory):
+def test_documented_example_delivers_table_to_partner(server, study, monkeypatch, tmp_path_factory):
     new_bucket(server, "study")
     code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[-1]
     assert "https://s3.clinic.example" in code
@@ -149,7 +149,7 @@ def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch,
 @pytest.mark.parametrize(
     "statuses", [(), ("Enabled",), ("Enabled", "Suspended")], ids=["plain", "enabled", "suspended"]
 )
-def test_a_withdrawal_leaves_no_object_version(server, study, statuses):
+def test_withdrawal_deletes_all_object_versions(server, study, statuses):
     shared = new_bucket(server, name := f"versioning-{len(statuses)}")
     study.release(0, **shared)
     for number, status in enumerate(statuses, 1):
@@ -169,7 +169,7 @@ def test_a_withdrawal_leaves_no_object_version(server, study, statuses):
     assert rows_at_the_partner(study, shared) == 2
 
 
-def test_no_deletion_is_signed_until_an_object_lock_is_lifted(server, study):
+def test_deletion_is_not_signed_until_object_lock_is_removed(server, study):
     shared, files = new_bucket(server, "locked", ObjectLockEnabledForBucket=True), create_s3_client(server)
     study.release(**shared)
     versions = files.call_s3("list_object_versions", Bucket="locked")["Versions"]
@@ -189,7 +189,7 @@ def test_no_deletion_is_signed_until_an_object_lock_is_lifted(server, study):
     assert (sweep(study, shared), read_all_object_versions(server, "locked")) == (([], 1), [])
 
 
-def test_the_rights_that_the_manual_names_are_enough(server, study):
+def test_documented_s3_permissions_are_sufficient_for_deletion(server, study):
     shared = new_bucket(server, "rights") | {
         "exchange_options": {"endpoint_url": server["endpoint_url"], "anon": True}
     }
@@ -211,7 +211,7 @@ def test_the_rights_that_the_manual_names_are_enough(server, study):
     assert (sweep(study, shared), read_all_object_versions(server, "rights")) == (([], 1), [])
 
 
-def test_sealing_leaves_no_object_version_in_clear(server, study, monkeypatch):
+def test_sealing_leaves_no_unencrypted_object_version(server, study, monkeypatch):
     shared = new_bucket(server, "sealed")
     set_versioning(server, "sealed")
     for name, option in (
@@ -232,7 +232,7 @@ def test_sealing_leaves_no_object_version_in_clear(server, study, monkeypatch):
     assert (sweep(study, shared), read_all_object_versions(server, "sealed")) == (([], 4), [])
 
 
-def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(server, study):
+def test_killed_upload_keeps_old_copy_and_withdrawal_deletes_uploaded_parts(server, study):
     shared = new_bucket(server, "killed")
     study.release(**shared)
     exchange = BucketExchange(shared["exchange"], server)
@@ -255,7 +255,7 @@ def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(
     )
 
 
-def test_an_outage_is_retryable_unlike_wrong_keys_and_a_missing_bucket(tmp_path):
+def test_outage_is_retryable_but_bad_credentials_and_missing_bucket_are_not(tmp_path):
     def is_retryable(address, options):
         with pytest.raises(FileError) as raised:
             list(BucketExchange(address, options).iter_copy_names())

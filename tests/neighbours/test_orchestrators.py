@@ -196,23 +196,23 @@ def site(request, tmp_path_factory):
         yield site
 
 
-def test_a_task_is_restricted_and_never_served_from_a_cache(site):
+def test_task_is_restricted_and_never_served_from_cache(site):
     assert list(pd.read_parquet(site.folder / "data/released.parquet")) == ["days", "edition"]
     assert site.endings("restricted") == ["done"] * (2 if "prefect" in site.name else 1)
 
 
-def test_a_deferred_task_goes_on_after_the_approval(site):
+def test_deferred_task_completes_after_approval(site):
     *waits, last = site.endings("deferred")
     assert (set(waits), last) == ({"StepDeferred"}, "done")
 
 
-def test_a_refusal_or_a_wrong_option_is_not_retried(site):
+def test_refusal_and_config_error_are_not_retried(site):
     assert site.endings("refused") == ["StepRefused"]
     assert site.endings("misconfigured") == ["ConfigError"]
     if "prefect" in site.name:
         assert site.endings("refused_async") == ["StepRefused"]
 
 
-def test_an_outage_is_retried(site):
+def test_task_is_retried_after_database_outage(site):
     *outages, last = site.endings("locked")
     assert (set(outages), last) == ({"WriteRefused"}, "done")

@@ -22,7 +22,7 @@ TESTS = (
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_contract_of_engines_and_dbt(version, tmp_path):
+def test_engine_and_dbt_suites_pass_on_postgresql_version(version, tmp_path):
     control = install_conda_environment(f"postgresql-{version}", f"postgresql={version}") / "pg_ctl"
     assert f") {version}." in subprocess.check_output([control, "--version"], text=True)
     options = ("-q", "--tb=short", "-p", "no:anyio", "-p", "no:schemathesis", f"--basetemp={tmp_path}")

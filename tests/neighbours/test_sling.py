@@ -36,7 +36,7 @@ dg.materialize([visits], resources=resources)
 """
 
 
-def test_a_load_is_recorded_unless_it_has_a_withheld_column(tmp_path):
+def test_load_is_recorded_unless_it_contains_withheld_column(tmp_path):
     programs = install_python_environment("sling", "-e", ".[dagster,postgresql]", *PACKAGES)
     (sling,) = programs.parent.glob("lib/*/site-packages/sling_linux_amd64/bin/sling-linux*")
     (line,) = re.findall(r"defs = govern\(defs, data=.*", (ROOT / "docs/warehouses.md").read_text())

@@ -48,7 +48,7 @@ def programs(request):
     )
 
 
-def test_the_demo_observes_every_claim(programs, tmp_path):
+def test_demo_passes_all_its_checks(programs, tmp_path):
     command = [programs / "python", "-P", "-m", "demo_short"]
     variables = build_child_env(PYTHONPATH=str(ROOT / "scripts"), PYTHONDONTWRITEBYTECODE="")
     subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=400)
@@ -82,7 +82,7 @@ def inspecting_proxy(tmp_path_factory):
             stop_processes([child])
 
 
-def test_a_login_passes_an_inspecting_proxy_only_if_its_root_is_trusted(programs, inspecting_proxy):
+def test_login_through_inspecting_proxy_requires_trusted_root_certificate(programs, inspecting_proxy):
     address, root = inspecting_proxy
 
     def log_in(**variables):

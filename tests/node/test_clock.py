@@ -10,7 +10,7 @@ from comity.node.clock import Clock, SystemClock
 from manual_clock import ManualClock
 
 
-def test_the_system_clock_tells_the_machines_time() -> None:
+def test_system_clock_returns_system_time() -> None:
     clock: Clock = SystemClock()
     before = int(time.time())
     now = clock.now()
@@ -20,7 +20,7 @@ def test_the_system_clock_tells_the_machines_time() -> None:
     assert clock.monotonic() <= clock.monotonic()
 
 
-def test_a_manual_clock_stands_still_until_it_is_moved() -> None:
+def test_manual_clock_changes_only_when_advanced() -> None:
     clock: Clock = ManualClock(1_000)
     assert (clock.now(), clock.started, clock.monotonic()) == (1_000, 1_000, 0.0)
     assert isinstance(clock, ManualClock)
@@ -29,7 +29,7 @@ def test_a_manual_clock_stands_still_until_it_is_moved() -> None:
     assert (clock.now(), clock.started, clock.monotonic()) == (1_002, 1_000, 2.1)
 
 
-def test_durations_do_not_notice_that_a_clock_is_set() -> None:
+def test_setting_clock_does_not_affect_monotonic_time() -> None:
     clock = ManualClock(1_000, started=990)
     clock.advance(3.5)
     clock.set_now(500)

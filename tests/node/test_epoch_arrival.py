@@ -50,7 +50,7 @@ async def run(home: NodeDirectory, *words: object, status: int = 0) -> CommandRe
     return await trio.to_thread.run_sync(lambda: run_comity(*words, "--home", home.path, status=status))
 
 
-async def test_join_waits_for_a_node_that_has_read_its_files(
+async def test_join_waits_for_starting_node_and_delivers_new_epoch(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
@@ -77,7 +77,7 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
         assert "is still starting" in (await run(home, *words, status=3)).errors
 
 
-async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones(place: Path) -> None:
+async def test_audit_report_shows_new_epoch_arrived_after_earlier_step(place: Path) -> None:
     async with run_solo_node(place) as house:
         file = drafted(house.home, place / "next.toml")
         await publish_automation_credential(house)

@@ -33,12 +33,12 @@ WRITES = re.compile(
         "core.store.save_run(row)",
     ],
 )
-def test_a_planted_write_is_seen(line: str) -> None:
+def test_write_pattern_matches_sample_writes(line: str) -> None:
     assert WRITES.search(line)
 
 
 @pytest.mark.parametrize("pattern", READING)
-def test_facts_and_views_neither_sign_nor_write(pattern: str) -> None:
+def test_derived_state_and_views_never_sign_or_write(pattern: str) -> None:
     sources = {path.name: path.read_text(encoding="utf-8") for path in NODE.glob(pattern)}
     assert sources
     assert {name: found[0] for name, text in sources.items() if (found := WRITES.search(text))} == {}

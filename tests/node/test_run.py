@@ -77,13 +77,13 @@ async def begin(home: NodeDirectory, **options: Any) -> None:
         raise error from group
 
 
-async def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
+async def test_missing_coalition_error_suggests_join_command(place: Path) -> None:
     home = create_member(place, NORTH)
     with pytest.raises(ConfigError, match="comity coalition join"):
         read_node_directory(home)
 
 
-async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None:
+async def test_startup_fails_if_coalition_is_not_yet_created(place: Path) -> None:
     homes = [create_member(place, member) for member in (NORTH, SOUTH)]
     write_coalition_file(homes[0].coalition, sign_coalition_file(draft_test_coalition(homes), homes[0]))
     with pytest.raises(ConfigError, match="has not been created yet"):
@@ -91,7 +91,7 @@ async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None
 
 
 @pytest.mark.parametrize(("name", "mode", "cure"), [("keys/node.pem", 0o640, "600"), ("", 0o755, "700")])
-def test_a_key_or_a_home_that_others_can_read_is_refused(
+def test_rejects_key_or_node_directory_readable_by_others(
     home: NodeDirectory, name: str, mode: int, cure: str
 ) -> None:
     (home.path / name).chmod(mode)
@@ -99,7 +99,7 @@ def test_a_key_or_a_home_that_others_can_read_is_refused(
         read_node_directory(home)
 
 
-async def test_a_key_without_certificate_says_who_has_to_sign(home: NodeDirectory) -> None:
+async def test_missing_node_certificate_error_suggests_sign_command(home: NodeDirectory) -> None:
     file = read_coalition_file(home.coalition)
     write_coalition_file(
         home.coalition,
@@ -110,12 +110,16 @@ async def test_a_key_without_certificate_says_who_has_to_sign(home: NodeDirector
 
 
 @pytest.mark.parametrize("wrong", [-400 * DAY_S, 400 * DAY_S])
-async def test_a_wrong_clock_is_said(home: NodeDirectory, wrong: int) -> None:
+async def test_startup_reports_system_time_outside_certificate_validity(
+    home: NodeDirectory, wrong: int
+) -> None:
     with pytest.raises(ConfigError, match=r"certificate is valid from .*, but the system time is"):
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
 
-async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_reports_system_time_before_coalition_creation(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Within the hour that a certificate holds from, but before the epoch that all have signed."""
     drafted = int(time.time()) - 120
     monkeypatch.setattr("in_process_nodes.DRAFTED", drafted)
@@ -125,7 +129,7 @@ async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-async def test_one_process_holds_a_store(home: NodeDirectory) -> None:
+async def test_second_node_cannot_open_store_in_use(home: NodeDirectory) -> None:
     async with open_node_group() as here:
         await here.start(home)
         with pytest.raises(StoreError, match="in use by process"), capture_logs() as logged:
@@ -134,7 +138,7 @@ async def test_one_process_holds_a_store(home: NodeDirectory) -> None:
         assert "node_stopped" not in {line["event"] for line in logged}
 
 
-async def test_a_socket_that_answers_is_not_taken(home: NodeDirectory) -> None:
+async def test_startup_fails_if_socket_already_has_listener(home: NodeDirectory) -> None:
     with (
         contextlib.closing(open_socket(home.socket)),
         pytest.raises(ConfigError, match="already listening on"),
@@ -143,7 +147,7 @@ async def test_a_socket_that_answers_is_not_taken(home: NodeDirectory) -> None:
 
 
 @pytest.mark.slow
-async def test_a_socket_that_was_left_behind_is_replaced(home: NodeDirectory) -> None:
+async def test_startup_replaces_stale_socket(home: NodeDirectory) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(home.socket))
     left.close()
@@ -152,14 +156,14 @@ async def test_a_socket_that_was_left_behind_is_replaced(home: NodeDirectory) ->
         assert (await house.wait_for_status(lambda status: True))["member"] == NORTH
 
 
-async def test_a_file_in_the_place_of_the_socket_is_not_removed(home: NodeDirectory) -> None:
+async def test_startup_does_not_delete_regular_file_at_socket_path(home: NodeDirectory) -> None:
     home.socket.write_text("precious")
     with pytest.raises(ConfigError, match="is not a socket"):
         await begin(home)
     assert home.socket.read_text() == "precious"
 
 
-async def test_a_port_in_use_ends_the_node_with_a_sentence(home: NodeDirectory) -> None:
+async def test_startup_raises_config_error_if_port_is_in_use(home: NodeDirectory) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         home.config.write_text(home.config.read_text().replace("/tcp/0", f"/tcp/{taken.getsockname()[1]}"))
         with pytest.raises(ConfigError, match="in use"):
@@ -179,7 +183,7 @@ class FailingStore(MemoryStore):
         return super().put(records, durable=durable, own=own)
 
 
-async def test_a_node_whose_disk_fails_stops(home: NodeDirectory) -> None:
+async def test_node_stops_on_disk_failure(home: NodeDirectory) -> None:
     store = FailingStore()
 
     async def fail() -> None:
@@ -194,7 +198,7 @@ async def test_a_node_whose_disk_fails_stops(home: NodeDirectory) -> None:
     assert excinfo.group_contains(StoreError, match="the disk failed")
 
 
-async def test_a_side_file_that_cannot_be_written_ends_no_node(home: NodeDirectory) -> None:
+async def test_node_keeps_running_if_auxiliary_file_is_unwritable(home: NodeDirectory) -> None:
     home.governed.mkdir()
     home.proposals.write_text("a file in the place of the folder")
     with capture_logs() as lines:
@@ -205,7 +209,7 @@ async def test_a_side_file_that_cannot_be_written_ends_no_node(home: NodeDirecto
     assert {"governed_not_written", "coalition_not_written"} <= told
 
 
-async def test_a_defect_in_a_refresh_ends_no_node(
+async def test_periodic_refresh_continues_after_unexpected_exception(
     autojump_clock: trio.testing.MockClock, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The record of another member may have caused it."""
@@ -224,7 +228,7 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     assert len(refreshed) == 2
 
 
-async def test_members_that_all_moved_meet_with_the_file_of_one_home(
+async def test_join_updates_peer_address_from_another_members_coalition_file(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No node can tell another its new address, so a person carries the file."""
@@ -256,7 +260,7 @@ def addresses_in(home: NodeDirectory, member: str) -> tuple[str, ...]:
     return entry.nodes[0].addresses
 
 
-async def test_a_disk_that_fails_during_maintenance_is_logged(
+async def test_disk_failure_during_maintenance_is_logged(
     home: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An idle node meets a full disk there. Its runbook looks for `store_failed`."""
@@ -292,7 +296,7 @@ async def provoke(house: InProcessNode) -> None:
 
 
 @pytest.mark.slow
-async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
+async def test_startup_rejects_coalition_file_from_another_coalition(place: Path) -> None:
     one = create_coalition(place / "one", SOLO)[NORTH]
     await begin(one)
     two = create_coalition(place / "two", SOLO)[NORTH]
@@ -306,7 +310,7 @@ async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_store_is_given_back_however_a_node_ends(home: NodeDirectory) -> None:
+async def test_store_lock_is_released_after_failed_startup(home: NodeDirectory) -> None:
     def broken(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
         raise ConfigError("no road")
 
@@ -320,9 +324,7 @@ async def test_the_store_is_given_back_however_a_node_ends(home: NodeDirectory) 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("made_anew", [False, True])
-async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
-    place: Path, *, made_anew: bool
-) -> None:
+async def test_generation_numbers_are_not_reused_after_store_is_lost(place: Path, *, made_anew: bool) -> None:
     homes = create_coalition(place, (NORTH,))
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
@@ -352,7 +354,7 @@ class EndedAtOnce(SystemdNotifier):
         signal.raise_signal(signal.SIGTERM)
 
 
-async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
+async def test_node_handles_sigterm_immediately_after_readiness(place: Path) -> None:
     missed: list[int] = []
     before = signal.signal(signal.SIGTERM, lambda number, _: missed.append(number))
     try:
@@ -368,7 +370,7 @@ async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_goes_on_where_it_was(place: Path) -> None:
+async def test_restart_preserves_intents_and_epoch(place: Path) -> None:
     """A restart keeps what was decided: intents, and the epoch that was adopted while it ran."""
     homes = create_coalition(place)
     async with open_node_group() as here:
@@ -405,7 +407,7 @@ async def restart_and_compare(here: NodeGroup, homes: dict[str, NodeDirectory]) 
 
 
 @pytest.mark.parametrize("members", [SOLO, (NORTH, SOUTH)])
-def test_a_node_that_begins_votes_after_it_has_caught_up(place: Path, members: tuple[str, ...]) -> None:
+def test_starting_node_votes_only_after_catching_up(place: Path, members: tuple[str, ...]) -> None:
     house = read_node_directory(create_coalition(place, members)[NORTH])
     clock = ManualClock(int(time.time()))
     core = build_core(house, MemoryStore(), clock)

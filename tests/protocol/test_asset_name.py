@@ -22,7 +22,7 @@ OWN, PARTNER = "north.example", "south.example"
 CASES = escape_asset_name("Fälle")
 
 
-def test_an_id_gives_every_form_of_the_name() -> None:
+def test_asset_id_converts_to_every_name_representation() -> None:
     name = AssetName.from_id(f"{OWN}/study/{CASES}")
     assert (name.member, name.path, name.id) == (OWN, f"study/{CASES}", f"{OWN}/study/{CASES}")
     assert (name.parts, name.unescaped_parts) == (("study", CASES), ("study", "Fälle"))
@@ -31,13 +31,13 @@ def test_an_id_gives_every_form_of_the_name() -> None:
     assert {name} == {AssetName.from_user_input("study/Fälle", OWN)}
 
 
-def test_a_slot_loses_its_member_and_keeps_its_partition() -> None:
+def test_removing_member_from_slot_preserves_partition() -> None:
     assert AssetPartitionKey(f"{OWN}/study/visits", "2026/01").strip_member() == AssetPartitionKey(
         "study/visits", "2026/01"
     )
 
 
-def test_an_id_without_a_slash_is_a_member() -> None:
+def test_id_without_slash_parses_as_member() -> None:
     assert AssetName.from_id(OWN) == AssetName(OWN, "")
 
 
@@ -56,7 +56,7 @@ def test_an_id_without_a_slash_is_a_member() -> None:
         ("/released", None, False),
     ],
 )
-def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
+def test_member_prefix_is_detected_by_known_domains_or_dot(
     text: str, domains: set[str] | None, *, expected: bool
 ) -> None:
     assert has_member_prefix(text, domains) == expected
@@ -74,7 +74,9 @@ def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
         ("v1.0/*", (PARTNER,), f"{OWN}/v1.0/*"),
     ],
 )
-def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...], expected: str) -> None:
+def test_pattern_gets_member_prefix_like_asset_name(
+    text: str, domains: tuple[str, ...], expected: str
+) -> None:
     assert AssetName.from_user_pattern(text, OWN, domains).id == expected
     assert qualify_asset_pattern(text, member=OWN, domains=domains) == expected
 
@@ -83,13 +85,13 @@ def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...],
     ("text", "member"),
     [("monthly*", OWN), (f"{PARTNER}/", OWN), ("", OWN), ("fä.x/y", OWN), ("released", "")],
 )
-def test_an_invalid_pattern_is_refused(text: str, member: str) -> None:
+def test_invalid_pattern_is_rejected(text: str, member: str) -> None:
     with pytest.raises(ConfigError, match="Invalid asset pattern"):
         qualify_asset_pattern(text, member=member)
 
 
 @pytest.mark.parametrize("part", ["größe der praxis", "a; touch b", "it's", "$(id)", "plain"])
-def test_a_name_in_a_command_stays_one_word_when_the_command_is_shown(part):
+def test_asset_name_in_displayed_command_stays_one_shell_argument(part):
     name = escape_asset_name(f"exports/{part}")
     assert shlex.split(escape_invisible(f"comity why {quote_for_shell(name)}")) == [
         "comity",

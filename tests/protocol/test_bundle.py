@@ -50,7 +50,7 @@ def verified() -> dict[bytes, AnyRecord]:
     return {record.id: verify_record(record, directory) for record in OTHERS}
 
 
-def test_a_bundle_is_read_as_it_was_written() -> None:
+def test_bundle_round_trips() -> None:
     data = bundle().to_bytes()
     again = decode_bundle(data)
     assert again == bundle()
@@ -73,19 +73,19 @@ def test_a_bundle_is_read_as_it_was_written() -> None:
         ({"epochs": ()}, "not a BundleForm"),
     ],
 )
-def test_another_order_is_another_file_and_no_bundle(changes: dict[str, Any], message: str) -> None:
+def test_bundle_in_non_canonical_order_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(DecodeError, match=message):
         decode_bundle(bundle(**changes).to_bytes())
 
 
-def test_a_bundle_has_no_byte_that_nothing_authenticates() -> None:
+def test_bundle_with_extra_unauthenticated_fields_is_rejected() -> None:
     value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     for extra in ({"note": "trust me"}, {"critical": ["v"]}, {"note": 1, "critical": ["note"]}):
         with pytest.raises(DecodeError):
             decode_bundle(encode({**value, **extra}))
 
 
-def test_a_record_that_is_malformed_is_named() -> None:
+def test_decode_error_gives_index_of_malformed_record() -> None:
     value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"][3] = value["records"][3][:-1]
     with pytest.raises(DecodeError, match="record 3: "):
@@ -95,7 +95,7 @@ def test_a_record_that_is_malformed_is_named() -> None:
         decode_bundle(encode(value))
 
 
-def test_more_records_than_items_of_an_intent_fit() -> None:
+def test_bundle_record_limit_exceeds_default_array_limit() -> None:
     """The bound of a bundle's array is its own; that of an intent's would cut it at ten thousand."""
     value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"] = [b""] * 10_001
@@ -123,14 +123,14 @@ WANTED: dict[str, set[str]] = {
 
 
 @pytest.mark.parametrize("kind", WANTED)
-def test_what_a_record_depends_on(kind: str) -> None:
+def test_each_record_kind_has_expected_dependencies(kind: str) -> None:
     names = {record.id: name for name, record in RECORDS.items()}
     found = list_direct_dependencies(verified()[RECORDS[kind].id])
     assert {names[i] for i in found if i in names} == WANTED[kind]
     assert list(found) == sorted(set(found))
 
 
-def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
+def test_dependency_closure_returns_found_and_missing_records() -> None:
     held = verified()
     found, missing = collect_with_dependencies([RECORDS["actuation"].id], held.get)
     reached = {record.header.kind for record in found.values()}
@@ -144,7 +144,7 @@ def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
     assert list(missing) == sorted(missing)
 
 
-def test_nothing_is_reached_without_a_target() -> None:
+def test_closure_is_empty_for_absent_or_unknown_target() -> None:
     assert collect_with_dependencies([], verified().get) == ({}, ())
     assert collect_with_dependencies([derive_sample_digest("x")], verified().get) == (
         {},
@@ -152,7 +152,7 @@ def test_nothing_is_reached_without_a_target() -> None:
     )
 
 
-def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:
+def test_governing_bodies_come_from_epochs_in_use() -> None:
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
 

@@ -66,7 +66,7 @@ def test_every_optional_field_is_empty_by_default() -> None:
                 assert made in (None, 0, False, "", b"", (), {}), (form, field.name)
 
 
-def test_no_optional_number_can_be_written_as_zero() -> None:
+def test_nullable_integer_fields_exclude_zero() -> None:
     """Beside None, 0 would be a value. A reader that does not know the field refuses it as empty."""
     for form in FORMS:
         for field in fields_of(form):
@@ -74,7 +74,7 @@ def test_no_optional_number_can_be_written_as_zero() -> None:
             assert all(kind.ge for kind in kinds if isinstance(kind, mi.IntType)), (form, field.name)
 
 
-def test_none_is_never_written() -> None:
+def test_nullable_fields_default_to_none() -> None:
     for form in FORMS:
         for field in fields_of(form):
             if isinstance(field.type, mi.UnionType) and any(
@@ -84,7 +84,7 @@ def test_none_is_never_written() -> None:
 
 
 @pytest.mark.slow
-def test_every_part_of_a_form_is_in_the_model_and_bounded() -> None:
+def test_all_struct_field_types_are_supported_and_bounded() -> None:
     allowed = (
         mi.BoolType | mi.IntType | mi.StrType | mi.BytesType | mi.LiteralType | mi.EnumType | mi.NoneType
         | mi.VarTupleType | mi.TupleType | mi.DictType | mi.UnionType | mi.StructType
@@ -104,14 +104,14 @@ def test_every_part_of_a_form_is_in_the_model_and_bounded() -> None:
                 assert info.max_length is not None, path
 
 
-def test_forms_are_frozen_and_leave_out_what_is_empty() -> None:
+def test_structs_are_frozen_and_omit_defaults() -> None:
     for form in FORMS:
         config = form.__struct_config__
         assert config.frozen, form
         assert config.omit_defaults, form
 
 
-def test_every_body_is_salted_and_can_name_critical_fields() -> None:
+def test_every_body_has_required_salt_and_optional_critical_list() -> None:
     for kind in KINDS.values():
         names = {field.name: field for field in fields_of(kind.form)}
         assert names["salt"].required, kind
@@ -120,7 +120,9 @@ def test_every_body_is_salted_and_can_name_critical_fields() -> None:
 
 @pytest.mark.mostly_slow(109)
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
-def test_what_holds_of_every_value_of_a_form(form: type[CanonicalStruct], *, thorough: bool) -> None:
+def test_struct_values_satisfy_canonical_encoding_properties(
+    form: type[CanonicalStruct], *, thorough: bool
+) -> None:
     """To draw a value costs more than to check a law: each value is held against all of them."""
 
     @settings(max_examples=THOROUGH_EXAMPLES if thorough else EXAMPLES)
@@ -189,7 +191,7 @@ def a_required_field_cannot_be_missing(form: type[CanonicalStruct], plain: Any) 
 
 
 @given(st.lists(st.text("abc", max_size=3), min_size=1, unique=True))
-def test_a_partition_is_found_in_any_order_of_the_items(partitions: list[str]) -> None:
+def test_partition_lookup_works_for_sorted_and_unsorted_groups(partitions: list[str]) -> None:
     for listed in (partitions, sorted(partitions)):
         group = PartitionGroup("a.example/a", tuple(OutputPartition(1, partition) for partition in listed))
         assert [group.find_partition_index(partition) for partition in listed] == list(range(len(listed)))

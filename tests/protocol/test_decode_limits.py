@@ -36,7 +36,7 @@ def array(size: int) -> bytes:
 
 @pytest.mark.slow
 @given(values)
-def test_the_walk_ends_with_the_value(value: Any) -> None:
+def test_size_scan_stops_at_end_of_value(value: Any) -> None:
     """Appended bytes are not looked at, and a value that lacks its last byte is left to the codec."""
     data = pack(value)
     check_encoded_limits(data + array(INTENT_PARTITIONS_MAX + 1), INTENT_PARTITIONS_MAX)
@@ -56,12 +56,12 @@ def _arrays(value: Any) -> list[list[Any]]:
 
 
 @given(st.integers(-(2**63), 2**63 - 1))
-def test_both_writers_spell_integers_alike(number: int) -> None:
+def test_msgspec_and_msgpack_encode_integers_identically(number: int) -> None:
     assert msgspec.msgpack.encode(number) == msgpack.packb(number)
 
 
 @pytest.mark.slow
-def test_every_value_is_counted() -> None:
+def test_total_value_count_is_limited() -> None:
     rows = [[0] * 9_999 for _ in range(26)]
     full: list[Any] = [*rows, [0] * (VALUES_MAX - count([*rows, []]))]
     assert count(full) == VALUES_MAX
@@ -72,7 +72,7 @@ def test_every_value_is_counted() -> None:
 
 
 @pytest.mark.parametrize("inner", [b"\x81\xa0", b"\x91", b"\xdc\x00\x01", b"\xde\x00\x01\xa0"])
-def test_depth_is_seen_before_it_is_built(inner: bytes) -> None:
+def test_excessive_depth_is_rejected_before_decoding(inner: bytes) -> None:
     with pytest.raises(DecodeError, match=f"nested more than {DEPTH_MAX} levels"):
         decode_value(inner * (DEPTH_MAX + 1) + b"\x00", MIB)
 
@@ -87,7 +87,7 @@ def test_depth_is_seen_before_it_is_built(inner: bytes) -> None:
     ids=["chains", "empties", "lengths that lie"],
 )
 @pytest.mark.mostly_slow(3)
-def test_bytes_of_a_stranger_never_take_a_hundred_times_their_size(data: bytes) -> None:
+def test_malicious_input_is_rejected_with_bounded_memory(data: bytes) -> None:
     tracemalloc.start()
     try:
         for read in (lambda: decode_value(data, 16 * MIB), lambda: decode(data, Vote, 16 * MIB)):
@@ -99,7 +99,7 @@ def test_bytes_of_a_stranger_never_take_a_hundred_times_their_size(data: bytes) 
     assert peak < 4 * MIB
 
 
-def test_what_a_form_has_no_place_for_is_not_built() -> None:
+def test_invalid_struct_with_large_unknown_field_is_rejected() -> None:
     """An unknown field of a short record is counted like everything else."""
     ask = {"unknown": [[{}] * 900] * 5, "v": 1}
     with pytest.raises(DecodeError, match="not a Ask"):

@@ -60,7 +60,7 @@ def plain(value: Any) -> Any:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", VECTORS["accepted"], ids=lambda case: case["name"])
-def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
+def test_canonical_encoding_is_accepted(case: dict[str, Any]) -> None:
     data, value = bytes.fromhex(case["hex"]), plain(case["value"])
     assert decode_value(data, MIB) == value
     assert type(decode_value(data, MIB)) is type(value)
@@ -69,14 +69,14 @@ def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", VECTORS["rejected"], ids=lambda case: case["name"])
-def test_any_other_spelling_is_rejected(case: dict[str, Any]) -> None:
+def test_non_canonical_encoding_is_rejected(case: dict[str, Any]) -> None:
     with pytest.raises(DecodeError):
         decode_value(bytes.fromhex(case["hex"]), MIB)
 
 
 @pytest.mark.slow
 @given(values)
-def test_what_is_written_is_read_back(value: Any) -> None:
+def test_encoded_values_round_trip(value: Any) -> None:
     data = encode(value)
     assert decode_value(data, MIB) == value
     assert pack(decode_value(data, MIB)) == data
@@ -88,7 +88,7 @@ def test_what_is_written_is_read_back(value: Any) -> None:
 
 @pytest.mark.slow
 @given(values, st.data())
-def test_a_longer_spelling_of_one_part_is_rejected(value: Any, data: st.DataObject) -> None:
+def test_overlong_encoding_of_any_part_is_rejected(value: Any, data: st.DataObject) -> None:
     places = list_noncanonical_variants(value)
     if not places:  # a boolean has one spelling
         return
@@ -99,7 +99,7 @@ def test_a_longer_spelling_of_one_part_is_rejected(value: Any, data: st.DataObje
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=4), st.integers(0, 9), min_size=2, max_size=6), st.randoms())
-def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> None:
+def test_unsorted_map_keys_are_rejected(value: dict[str, int], dice: Any) -> None:
     keys = list(value)
     dice.shuffle(keys)
     data = bytes([0x80 | len(keys)]) + b"".join(
@@ -114,7 +114,7 @@ def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> 
 
 @pytest.mark.slow
 @given(values, st.binary(min_size=1, max_size=8))
-def test_no_byte_may_follow(value: Any, more: bytes) -> None:
+def test_trailing_bytes_are_rejected(value: Any, more: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_value(encode(value) + more, MIB)
 
@@ -141,7 +141,7 @@ def test_no_byte_may_follow(value: Any, more: bytes) -> None:
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_what_is_outside_of_the_model_is_not_written(value: Any) -> None:
+def test_encoding_unsupported_value_raises(value: Any) -> None:
     with pytest.raises(LocalProtocolError):
         encode(value)
 
@@ -153,7 +153,7 @@ def nested(depth: int) -> Any:
     return value
 
 
-def test_depth_is_bounded_both_ways() -> None:
+def test_depth_limit_applies_to_encoding_and_decoding() -> None:
     data = encode(nested(DEPTH_MAX))
     assert decode_value(data, MIB) == nested(DEPTH_MAX)
     with pytest.raises(LocalProtocolError, match="nested"):
@@ -163,26 +163,26 @@ def test_depth_is_bounded_both_ways() -> None:
 
 
 @pytest.mark.parametrize("tag", [b"\x91", b"\x81\xa1a"], ids=["arrays", "maps"])
-def test_bottomless_nesting_is_an_error_and_no_crash(tag: bytes) -> None:
+def test_extreme_nesting_raises_decode_error_without_crashing(tag: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_value(tag * 200_000, MIB)
 
 
-def test_a_text_is_bounded_in_bytes() -> None:
+def test_string_length_is_limited_in_bytes() -> None:
     longest = "é" * (STRING_BYTES_MAX // 2)
     assert decode_value(encode(longest), MIB) == longest
     with pytest.raises(DecodeError):
         decode_value(encode_with_reference(longest + "x"), MIB)
 
 
-def test_the_whole_is_bounded() -> None:
+def test_total_input_size_is_limited() -> None:
     data = encode(b"x" * 100)
     assert decode_value(data, len(data)) == b"x" * 100
     with pytest.raises(DecodeError, match="bytes, but the limit is"):
         decode_value(data, len(data) - 1)
 
 
-def test_an_array_is_bounded() -> None:
+def test_array_length_is_limited() -> None:
     assert decode_value(encode([0] * INTENT_PARTITIONS_MAX), MIB) == [0] * INTENT_PARTITIONS_MAX
     with pytest.raises(DecodeError):
         decode_value(encode([0] * (INTENT_PARTITIONS_MAX + 1)), MIB)
@@ -191,7 +191,7 @@ def test_an_array_is_bounded() -> None:
     )
 
 
-def test_lengths_that_lie_allocate_little() -> None:
+def test_inflated_length_prefixes_are_rejected_quickly() -> None:
     """Each level says that as many items follow as there are bytes: a list of that length, a thousand times."""
     size = 16 * MIB
     liar = b"".join(b"\xdd" + (size - 8).to_bytes(4, "big") for _ in range(1_000))
@@ -209,7 +209,7 @@ def spelled(**fields: Any) -> bytes:
     return encode_with_reference(fields)
 
 
-def test_an_empty_optional_field_is_absent() -> None:
+def test_empty_optional_field_is_omitted() -> None:
     assert encode(Outer(size=3)) == spelled(size=3)
     assert encode(Outer(size=3, inner=Inner("a"))) == spelled(size=3, inner={"name": "a"})
 
@@ -232,7 +232,7 @@ def test_an_empty_optional_field_is_absent() -> None:
     ],
     ids=repr,
 )
-def test_a_field_that_is_written_although_it_is_empty_is_rejected(extra: dict[str, Any]) -> None:
+def test_explicitly_encoded_empty_field_is_rejected(extra: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match=r"the empty field .* must be omitted"):
         decode(spelled(size=3, **extra), Outer, MIB)
 
@@ -249,7 +249,7 @@ def test_a_field_that_is_written_although_it_is_empty_is_rejected(extra: dict[st
     ],
     ids=repr,
 )
-def test_an_unknown_field_that_is_not_critical_is_passed_over(extra: dict[str, Any]) -> None:
+def test_unknown_non_critical_field_is_ignored(extra: dict[str, Any]) -> None:
     assert decode(spelled(size=3, **extra), Outer, MIB).size == 3
 
 
@@ -263,13 +263,13 @@ def test_an_unknown_field_that_is_not_critical_is_passed_over(extra: dict[str, A
     ],
     ids=repr,
 )
-def test_an_unknown_critical_field_is_rejected(extra: dict[str, Any]) -> None:
+def test_unknown_critical_field_is_rejected(extra: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match="critical field 'unknown'"):
         decode(spelled(size=3, **extra), Outer, MIB)
 
 
 @pytest.mark.parametrize("critical", [5, True, "unknown", b"x", [1], [["unknown"]], {"unknown": 1}], ids=repr)
-def test_critical_is_a_list_of_names_or_an_error(critical: Any) -> None:
+def test_critical_must_be_list_of_field_names(critical: Any) -> None:
     with pytest.raises(DecodeError):
         decode(spelled(size=3, inner={"name": "a", "unknown": 1, "critical": critical}), Outer, MIB)
 
@@ -289,7 +289,7 @@ def test_critical_is_a_list_of_names_or_an_error(critical: Any) -> None:
     ],
     ids=repr,
 )
-def test_what_is_not_of_the_form_is_rejected(fields: dict[str, Any]) -> None:
+def test_value_that_violates_schema_is_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match="not a Outer"):
         decode(spelled(**fields), Outer, MIB)
 
@@ -310,7 +310,7 @@ NOT_VALUES = {
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("field", ["unknown", "inner", "count", "table"])
 @pytest.mark.parametrize("name", NOT_VALUES)
-def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str) -> None:
+def test_unsupported_value_is_rejected_in_known_and_unknown_fields(field: str, name: str) -> None:
     """Nil is no way to leave a field out, and what this reader passes over is looked at all the same."""
     parts = {"size": b"\x03", field: NOT_VALUES[name]}
     data = bytes([0x80 | 2]) + b"".join(encode_with_reference(key) + parts[key] for key in sorted(parts))
@@ -319,7 +319,7 @@ def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str)
 
 
 @pytest.mark.slow
-def test_many_unknown_fields_under_a_long_critical_list_are_cheap() -> None:
+def test_many_unknown_fields_with_long_critical_list_decode_quickly() -> None:
     fields: dict[str, Any] = {f"f{i:05}": 1 for i in range(60_000)}
     fields["critical"] = [f"g{i:05}" for i in range(INTENT_PARTITIONS_MAX)]
     data = encode({"size": 3, **fields})

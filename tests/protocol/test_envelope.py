@@ -43,7 +43,7 @@ SOME = (Signature(b"k" * 32, "ed25519", b"s" * 64),)
 every_kind = pytest.mark.parametrize("kind", RECORDS)
 
 
-def test_the_pre_authentication_encoding_is_that_of_dsse() -> None:
+def test_pre_authentication_encoding_matches_dsse() -> None:
     """The vector of DSSE v1, protocol.md."""
     assert (
         encode_dsse_pae("http://example.com/HelloWorld", b"hello world")
@@ -54,7 +54,7 @@ def test_the_pre_authentication_encoding_is_that_of_dsse() -> None:
 
 @pytest.mark.mostly_slow(8)
 @every_kind
-def test_the_id_is_the_digest_of_what_was_signed(kind: str) -> None:
+def test_record_id_is_digest_of_signed_bytes(kind: str) -> None:
     record = RECORDS[kind]
     length = str(len(record.header_bytes)).encode()
     signed = b"DSSEv1 40 application/vnd.comity.record.v1+msgpack " + length + b" " + record.header_bytes
@@ -63,7 +63,7 @@ def test_the_id_is_the_digest_of_what_was_signed(kind: str) -> None:
 
 @pytest.mark.mostly_slow(8)
 @every_kind
-def test_a_record_travels_as_it_was_signed(kind: str) -> None:
+def test_signed_record_round_trips_byte_for_byte(kind: str) -> None:
     record = RECORDS[kind]
     again = decode_record(record.to_bytes())
     assert again == record
@@ -71,7 +71,7 @@ def test_a_record_travels_as_it_was_signed(kind: str) -> None:
     assert (again.header_bytes, again.body_bytes) == (record.header_bytes, record.body_bytes)
 
 
-def test_every_kind_with_a_form_has_a_specimen() -> None:
+def test_every_record_kind_has_sample_record() -> None:
     assert set(RECORDS) == set(KINDS)
 
 
@@ -84,7 +84,7 @@ def parts(record: SignedRecord) -> list[Any]:
 # The body
 
 
-def test_a_body_that_the_header_does_not_commit_to_is_rejected() -> None:
+def test_body_that_does_not_match_header_digest_is_rejected() -> None:
     vote = RECORDS["vote"]
     assert vote.body_bytes is not None
     changed = bytes([vote.body_bytes[0] ^ 1]) + vote.body_bytes[1:]
@@ -93,7 +93,7 @@ def test_a_body_that_the_header_does_not_commit_to_is_rejected() -> None:
             assemble_record(vote.header_bytes, body, vote.signatures)
 
 
-def test_the_size_counts_too() -> None:
+def test_body_that_does_not_match_header_size_is_rejected() -> None:
     body = b"\x80"
     header = NODE.build_header("vote", body)
     header = msgspec.structs.replace(header, body=msgspec.structs.replace(header.body, size=2))
@@ -103,7 +103,7 @@ def test_the_size_counts_too() -> None:
 
 @pytest.mark.mostly_slow(8)
 @every_kind
-def test_an_erased_body_leaves_the_record_standing_in_the_execution_log_only(kind: str) -> None:
+def test_only_erasable_kinds_decode_without_body(kind: str) -> None:
     record = RECORDS[kind]
     without = parts(record)
     without[3] = b""
@@ -119,7 +119,7 @@ def test_an_erased_body_leaves_the_record_standing_in_the_execution_log_only(kin
             decode_record(encode(without))
 
 
-def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
+def test_sealed_body_is_not_decoded_as_plaintext() -> None:
     vote = RECORDS["vote"]
     assert vote.body_bytes is not None
     header = msgspec.structs.replace(vote.header, body=build_body_reference(vote.body_bytes, "sealed"))
@@ -128,13 +128,13 @@ def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
         decode_body(sealed)
 
 
-def test_a_body_of_another_form_is_rejected() -> None:
+def test_body_of_wrong_kind_is_rejected() -> None:
     body = RECORDS["ask"].body_bytes or b""
     with pytest.raises(DecodeError, match="not a Vote"):
         decode_body(assemble_record(encode_header(NODE.build_header("vote", body)), body, SOME))
 
 
-def test_a_vote_has_its_own_smaller_bound() -> None:
+def test_vote_body_has_smaller_size_limit() -> None:
     body = b"\x00" * (VOTE_BYTES_MAX + 1)
     with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes, but the limit is {VOTE_BYTES_MAX}"):
         decode_body(assemble_record(encode_header(NODE.build_header("vote", body)), body, SOME))
@@ -145,7 +145,7 @@ def test_a_vote_has_its_own_smaller_bound() -> None:
 # Signatures
 
 
-def test_signatures_stand_in_the_order_of_their_keys() -> None:
+def test_signatures_must_be_present_unique_and_sorted_by_key() -> None:
     genesis = RECORDS["epoch"]
     assert len(genesis.signatures) == 2
     for signatures in (genesis.signatures[::-1], genesis.signatures[:1] * 2, ()):
@@ -153,7 +153,7 @@ def test_signatures_stand_in_the_order_of_their_keys() -> None:
             assemble_record(genesis.header_bytes, genesis.body_bytes, signatures)
 
 
-def test_more_signatures_than_a_record_may_carry_are_rejected() -> None:
+def test_too_many_signatures_are_rejected() -> None:
     value = parts(RECORDS["epoch"])
     value[2] = [[i.to_bytes(32, "big"), "ed25519", b"s"] for i in range(SIGNATURES_MAX + 1)]
     with pytest.raises(DecodeError, match="65 signatures"):
@@ -175,7 +175,7 @@ def test_more_signatures_than_a_record_may_carry_are_rejected() -> None:
     ],
     ids=lambda item: repr(item)[:30],
 )
-def test_a_signature_is_three_bounded_parts(item: Any) -> None:
+def test_signature_must_have_three_size_limited_parts(item: Any) -> None:
     value = parts(RECORDS["vote"])
     value[2] = [item]
     with pytest.raises(DecodeError, match="signature"):
@@ -196,12 +196,12 @@ def test_a_signature_is_three_bounded_parts(item: Any) -> None:
     ],
     ids=repr,
 )
-def test_a_record_is_an_array_of_four(value: Any) -> None:
+def test_record_must_be_four_element_array(value: Any) -> None:
     with pytest.raises(DecodeError, match="array of payload type"):
         decode_record(encode(value))
 
 
-def test_another_payload_type_is_another_format() -> None:
+def test_unknown_payload_type_is_rejected() -> None:
     value = parts(RECORDS["vote"])
     value[0] = "application/vnd.comity.record.v2+msgpack"
     with pytest.raises(DecodeError, match="payload type"):
@@ -215,7 +215,7 @@ def assembled(kind: str, **changes: Any) -> SignedRecord:
     return assemble_record(encode_header(NODE.build_header(kind, b"\x80", **changes)), b"\x80", SOME)
 
 
-def test_only_a_genesis_names_no_coalition() -> None:
+def test_only_genesis_epoch_omits_coalition() -> None:
     assert assembled("epoch", coalition=None, number=0).header.coalition is None
     assert assembled("epoch", coalition=GENESIS, number=1).header.coalition == GENESIS
     for kind, changes in (
@@ -229,7 +229,7 @@ def test_only_a_genesis_names_no_coalition() -> None:
 
 
 @pytest.mark.parametrize("field", ["subject", "scopes"])
-def test_lists_of_ids_are_sorted_and_unique(field: str) -> None:
+def test_id_lists_must_be_sorted_and_unique(field: str) -> None:
     low, high = sorted((derive_sample_digest("a"), derive_sample_digest("b")))
     assert getattr(assembled("vote", **{field: (low, high)}).header, field) == (low, high)
     for wrong in ((high, low), (low, low)):
@@ -237,7 +237,7 @@ def test_lists_of_ids_are_sorted_and_unique(field: str) -> None:
             assembled("vote", **{field: wrong})
 
 
-def test_an_outcome_stands_where_the_kind_has_one() -> None:
+def test_header_outcome_must_be_valid_for_record_kind() -> None:
     assert assembled("observation", outcome="failed").kind.is_adverse("failed")
     with pytest.raises(DecodeError, match="missing its outcome"):
         assembled("observation")
@@ -247,7 +247,7 @@ def test_an_outcome_stands_where_the_kind_has_one() -> None:
         assembled("vote", outcome="passed")
 
 
-def test_the_governance_state_stands_on_an_actuation_only() -> None:
+def test_governance_state_is_required_on_materialization_records_only() -> None:
     state = RECORDS["actuation"].header.governance
     assert assembled("actuation", outcome="staged", governance=state).header.governance == state
     for kind, changes in (("actuation", {"outcome": "staged"}), ("vote", {"governance": state})):
@@ -255,19 +255,19 @@ def test_the_governance_state_stands_on_an_actuation_only() -> None:
             assembled(kind, **changes)
 
 
-def test_an_unknown_kind_is_rejected() -> None:
+def test_unknown_record_kind_is_rejected() -> None:
     with pytest.raises(DecodeError, match="unknown record kind"):
         assembled("decree")
 
 
-def test_a_critical_field_of_the_header_that_is_not_known_rejects_the_record() -> None:
+def test_unknown_critical_header_field_is_rejected() -> None:
     plain: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
     assert assemble_record(encode_with_reference({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
     with pytest.raises(DecodeError, match="critical"):
         assemble_record(encode_with_reference({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
 
 
-def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
+def test_unknown_header_fields_are_preserved_and_affect_id() -> None:
     plain: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
     header = encode_with_reference({**plain, "later": [1, {"a": b"b"}]})
     record = assemble_record(header, b"\x80", SOME)
@@ -275,7 +275,7 @@ def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
     assert record.id != assemble_record(encode_header(record.header), b"\x80", SOME).id
 
 
-def test_header_and_body_are_bounded() -> None:
+def test_header_and_body_sizes_are_limited() -> None:
     with pytest.raises(DecodeError, match=f"the limit is {HEADER_BYTES_MAX}"):
         assemble_record(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
     header: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
@@ -299,13 +299,13 @@ def test_header_and_body_are_bounded() -> None:
         ("key", b"k"),
     ],
 )
-def test_a_header_field_outside_of_its_type_is_rejected(field: str, value: Any) -> None:
+def test_invalid_header_field_value_is_rejected(field: str, value: Any) -> None:
     header: Any = decode_value(encode_header(NODE.build_header("vote", b"\x80")), HEADER_BYTES_MAX)
     with pytest.raises(DecodeError, match="not a Header"):
         assemble_record(encode_with_reference({**header, field: value}), b"\x80", SOME)
 
 
-def test_the_id_does_not_depend_on_who_has_signed_so_far() -> None:
+def test_record_id_is_independent_of_signatures() -> None:
     genesis = RECORDS["epoch"]
     alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
     assert alone.id == genesis.id

@@ -29,7 +29,7 @@ def read_closely(data: bytes) -> SignedRecord | str:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", RECORDS)
-def test_a_record_is_read_plainly(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_record_is_decoded_by_fast_path(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_: object) -> None:
         raise AssertionError("looked at closely")
 
@@ -44,7 +44,7 @@ def test_a_record_is_read_plainly(kind: str, monkeypatch: pytest.MonkeyPatch) ->
     bit=st.integers(1, 255),
     near=st.booleans(),
 )
-def test_changed_bytes_are_read_alike(kind: str, at: int, bit: int, *, near: bool) -> None:
+def test_fast_and_slow_paths_agree_on_mutated_bytes(kind: str, at: int, bit: int, *, near: bool) -> None:
     data = bytearray(RECORDS[kind])
     # Near the beginning stand the types and lengths.
     at %= min(len(data), 64) if near else len(data)
@@ -54,7 +54,7 @@ def test_changed_bytes_are_read_alike(kind: str, at: int, bit: int, *, near: boo
 
 @pytest.mark.slow
 @given(kind=st.sampled_from(sorted(RECORDS)), end=st.integers(min_value=0), more=st.binary(max_size=4))
-def test_cut_and_lengthened_bytes_are_read_alike(kind: str, end: int, more: bytes) -> None:
+def test_fast_and_slow_paths_agree_on_truncated_and_extended_bytes(kind: str, end: int, more: bytes) -> None:
     data = RECORDS[kind]
     data = data[: end % (len(data) + 1)] + more
     assert read(data) == read_closely(data)

@@ -49,7 +49,7 @@ ANSWERS: tuple[type[CanonicalStruct], ...] = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", REQUESTS + ANSWERS, ids=lambda form: form.__name__)
-def test_a_frame_is_read_back_on_its_own_side_only(form: type[CanonicalStruct]) -> None:
+def test_frame_decodes_only_as_its_own_request_or_response_type(form: type[CanonicalStruct]) -> None:
     ours, theirs = (
         (decode_request, decode_response) if form in REQUESTS else (decode_response, decode_request)
     )
@@ -88,16 +88,16 @@ def test_tags_are_unique() -> None:
     ],
     ids=lambda value: repr(value)[:40],
 )
-def test_what_is_no_frame_is_refused(value: Any) -> None:
+def test_invalid_frame_is_rejected(value: Any) -> None:
     for decode in (decode_request, decode_response):
         with pytest.raises(DecodeError):
             decode(encode(value))
 
 
-def test_a_frame_is_bounded() -> None:
+def test_frame_size_is_limited() -> None:
     with pytest.raises(DecodeError, match="bytes, but the limit is"):
         decode_request(bytes(FRAME_BYTES_MAX + 1))
 
 
-def test_a_frame_says_its_tag() -> None:
+def test_encoded_frame_includes_its_tag() -> None:
     assert decode_value(encode_frame(FeedFrame(after=3)), 100) == {"frame": "feed", "after": 3}

@@ -81,13 +81,13 @@ def survives(parse: Callable[[bytes], object], data: bytes) -> object:
 @pytest.mark.quick
 @given(st.sampled_from(PARSERS), st.binary(max_size=200))
 @example(read_record, b"")
-def test_noise(parse: Callable[[bytes], object], data: bytes) -> None:
+def test_random_bytes_do_not_crash_parsers(parse: Callable[[bytes], object], data: bytes) -> None:
     survives(parse, data)
 
 
 @EXAMPLES
 @given(st.sampled_from(PARSERS), values)
-def test_any_value(parse: Callable[[bytes], object], value: Any) -> None:
+def test_arbitrary_encoded_values_do_not_crash_parsers(parse: Callable[[bytes], object], value: Any) -> None:
     survives(parse, encode(value))
 
 
@@ -119,7 +119,7 @@ def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
 
 @EXAMPLES
 @given(mutated([r.to_bytes() for r in RECORDS.values()]))
-def test_a_mutated_record(data: bytes) -> None:
+def test_mutated_record_is_rejected_or_round_trips(data: bytes) -> None:
     """A mutant that is still read has nothing in common with what was signed but what it kept."""
     survives(read_record, data)
     record = survives(decode_record, data)
@@ -128,7 +128,7 @@ def test_a_mutated_record(data: bytes) -> None:
 
 
 @given(mutated([BUNDLE.to_bytes()]))
-def test_a_mutated_bundle(data: bytes) -> None:
+def test_mutated_bundle_is_rejected_or_round_trips(data: bytes) -> None:
     found = survives(decode_bundle, data)
     if found is not None:
         assert found.to_bytes() == data
@@ -136,14 +136,14 @@ def test_a_mutated_bundle(data: bytes) -> None:
 
 @pytest.mark.quick
 @given(mutated(list(FRAMES)))
-def test_a_mutated_frame(data: bytes) -> None:
+def test_mutated_frame_does_not_crash_decoders(data: bytes) -> None:
     survives(decode_request, data)
     survives(decode_response, data)
 
 
 @pytest.mark.quick
 @given(st.sampled_from([r.header_bytes for r in RECORDS.values()]), st.integers(0, 10_000), st.integers(0, 7))
-def test_no_bit_of_a_header_can_change_without_the_id(header: bytes, at: int, bit: int) -> None:
+def test_header_bit_flip_is_rejected_or_changes_id(header: bytes, at: int, bit: int) -> None:
     changed = bytearray(header)
     changed[at % len(header)] ^= 1 << bit
     try:
@@ -201,7 +201,7 @@ strange = st.one_of(
 
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
-def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
+def test_body_with_arbitrary_part_is_rejected_or_decodes_to_its_type(kind: str, data: st.DataObject) -> None:
     original = RECORDS[kind]
     value = decode_value(original.body_bytes or b"", BODY_BYTES_MAX)
     path = data.draw(st.sampled_from(places(value)), label="place")
@@ -222,7 +222,7 @@ def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) ->
 
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
-def test_a_header_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
+def test_header_with_arbitrary_part_is_rejected_or_preserved(kind: str, data: st.DataObject) -> None:
     original = RECORDS[kind]
     value = decode_value(original.header_bytes, BODY_BYTES_MAX)
     path = data.draw(st.sampled_from(places(value)), label="place")
@@ -278,7 +278,7 @@ BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
 
 
 @pytest.mark.parametrize("name", BOMBS)
-def test_a_bomb_is_refused_soon(name: str) -> None:
+def test_decoding_bomb_stays_within_cpu_limit(name: str) -> None:
     parse, make = BOMBS[name]
     data = make()
     before = time.process_time()
@@ -286,7 +286,7 @@ def test_a_bomb_is_refused_soon(name: str) -> None:
     assert time.process_time() - before < CPU_S_MAX
 
 
-def test_a_body_of_many_strange_fields_is_read_soon() -> None:
+def test_body_with_many_unknown_fields_decodes_quickly() -> None:
     names = [f"strange{i:06}" for i in range(40_000)]
     body = encode(
         {
@@ -309,7 +309,7 @@ def test_a_body_of_many_strange_fields_is_read_soon() -> None:
 
 
 @pytest.mark.quick
-def test_nothing_over_its_bound_is_even_looked_at() -> None:
+def test_oversized_input_is_rejected_before_parsing() -> None:
     for parse, size in (
         (read_record, RECORD_BYTES_MAX),
         (decode_bundle, BUNDLE_BYTES_MAX),

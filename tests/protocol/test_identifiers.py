@@ -99,13 +99,13 @@ BAD: list[tuple[Any, list[Any]]] = [
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in GOOD for name in names])
-def test_a_name(kind: Any, name: Any) -> None:
+def test_valid_identifier_is_accepted(kind: Any, name: Any) -> None:
     assert is_a(name, kind)
 
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in BAD for name in names])
-def test_no_name(kind: Any, name: Any) -> None:
+def test_invalid_identifier_is_rejected(kind: Any, name: Any) -> None:
     assert not is_a(name, kind)
 
 
@@ -114,7 +114,7 @@ def test_no_name(kind: Any, name: Any) -> None:
 @pytest.mark.parametrize(
     "hostile", ["a" * 60_000, "a." * 30_000, "a-" * 30_000, "a/" * 30_000 + "!", "*/" * 30_000]
 )
-def test_a_hostile_name_is_refused_at_once(kind: Any, hostile: str) -> None:
+def test_pathological_identifier_is_rejected_quickly(kind: Any, hostile: str) -> None:
     before = time.process_time()
     assert not is_a(hostile, kind)
     get_member_id(hostile)
@@ -135,7 +135,7 @@ def test_a_hostile_name_is_refused_at_once(kind: Any, hostile: str) -> None:
         ("clinic.example.", ""),
     ],
 )
-def test_a_name_belongs_to_the_member_that_it_begins_with(name: str, member: str) -> None:
+def test_member_is_parsed_from_identifier_prefix(name: str, member: str) -> None:
     assert get_member_id(name) == member
 
 
@@ -173,18 +173,18 @@ def matched(pattern: str) -> frozenset[str]:
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_a_pattern_matches_what_its_model_matches(pattern: str) -> None:
+def test_pattern_matching_agrees_with_regex_model(pattern: str) -> None:
     assert is_a(pattern, AssetPattern)
     assert matched(pattern) == {asset for asset in WORLD if model(pattern).fullmatch(asset)}
 
 
-def test_within_is_sound() -> None:
+def test_pattern_containment_has_no_false_positives() -> None:
     """A delegated credential that lies within the one above it reaches no asset that that one does not."""
     wrong = [pair for pair in PAIRS if is_pattern_within(*pair) and not matched(pair[0]) <= matched(pair[1])]
     assert wrong == []
 
 
-def test_within_is_exact_where_the_inner_matches_anything() -> None:
+def test_pattern_containment_has_no_false_negatives_for_nonempty_patterns() -> None:
     wrong = [
         (inner, outer)
         for inner, outer in PAIRS
@@ -194,7 +194,7 @@ def test_within_is_exact_where_the_inner_matches_anything() -> None:
 
 
 @given(st.sampled_from(PATTERNS), st.sampled_from(PATTERNS), st.sampled_from(PATTERNS))
-def test_within_is_an_order(left: str, middle: str, right: str) -> None:
+def test_pattern_containment_is_transitive(left: str, middle: str, right: str) -> None:
     if is_pattern_within(left, middle) and is_pattern_within(middle, right):
         assert is_pattern_within(left, right)
 
@@ -215,5 +215,5 @@ def test_within_is_an_order(left: str, middle: str, right: str) -> None:
         ("m.example", "m.example/**", False),
     ],
 )
-def test_within_by_example(inner: str, outer: str, *, within: bool) -> None:
+def test_pattern_containment_matches_examples(inner: str, outer: str, *, within: bool) -> None:
     assert is_pattern_within(inner, outer) is within

@@ -24,38 +24,38 @@ EVERY_KIND = (
 )
 
 
-def test_every_kind_of_record_is_there() -> None:
+def test_table_lists_every_record_kind() -> None:
     assert list(KINDS) == EVERY_KIND.split()
 
 
-def test_numbers_are_unique_and_ascend() -> None:
+def test_kind_numbers_are_unique_and_ascending() -> None:
     numbers = [kind.number for kind in KINDS.values()]
     assert numbers == sorted(set(numbers))
     assert all(0 < number < 96 for number in numbers)
 
 
-def test_a_name_finds_its_own_row() -> None:
+def test_table_keys_match_kind_names() -> None:
     assert all(KINDS[name].name == name for name in KINDS)
 
 
-def test_every_kind_of_the_table_has_a_form_of_its_own() -> None:
+def test_every_kind_has_distinct_body_type() -> None:
     assert len({kind.form for kind in KINDS.values()}) == len(KINDS)
 
 
-def test_every_word_of_a_row_means_something() -> None:
+def test_all_traits_are_used_and_dependency_fields_exist() -> None:
     assert set().union(*(kind.traits for kind in KINDS.values())) == set(get_args(Trait))
     for kind in KINDS.values():
         assert set(kind.depends_on) <= set(kind.form.__struct_fields__)
 
 
-def test_the_table_cannot_be_written() -> None:
+def test_table_is_read_only() -> None:
     with pytest.raises(TypeError):
         KINDS["decree"] = KINDS["vote"]
 
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
-def test_polarity_log_and_erasure_fit_together(kind: RecordKind) -> None:
+def test_polarity_log_and_erasability_are_consistent(kind: RecordKind) -> None:
     assert bool(kind.outcomes) == (kind.polarity == "by_outcome")
     assert bool(kind.adverse_outcomes) == (kind.polarity == "by_outcome")
     assert kind.adverse_outcomes < kind.outcomes or not kind.outcomes
@@ -68,7 +68,7 @@ def test_polarity_log_and_erasure_fit_together(kind: RecordKind) -> None:
             assert kind.select_log(outcome) == kind.log
 
 
-def test_what_is_adverse() -> None:
+def test_adverse_kinds_and_outcomes_match_expected_set() -> None:
     adverse = {
         (kind.name, o) for kind in KINDS.values() for o in (*kind.outcomes, None) if kind.is_adverse(o)
     }
@@ -107,7 +107,7 @@ def row(kind: RecordKind) -> tuple[str, ...]:
     )
 
 
-def test_the_specification_has_the_same_table() -> None:
+def test_table_matches_specification() -> None:
     text = SPECIFICATION.read_text(encoding="utf-8")
     rows = [
         tuple(cell.strip() for cell in line.strip("|").split("|"))

@@ -33,7 +33,7 @@ PARTS = st.text(st.characters(exclude_characters="/", exclude_categories=["Cs"])
         "clinic.example/a\nb",
     ],
 )
-def test_an_asset_of_any_name_has_an_id(name: str) -> None:
+def test_any_asset_name_escapes_to_valid_id(name: str) -> None:
     spelled = escape_asset_name(name)
     assert msgspec.convert(spelled, AssetId) == spelled
     assert unescape_asset_names(f"made {spelled}, generation 2") == f"made {name}, generation 2"
@@ -43,13 +43,13 @@ def test_an_asset_of_any_name_has_an_id(name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["clinic.example/released", "a.example/Study_1/v1.2-x", "*/released", "a.example/**"]
 )
-def test_names_that_records_can_hold_stay(name: str) -> None:
+def test_already_valid_names_are_not_escaped(name: str) -> None:
     assert escape_asset_name(name) == name == unescape_asset_names(name)
     assert msgspec.convert(escape_asset_pattern("*/пациенты/*"), AssetPattern)
 
 
 @pytest.mark.parametrize("pattern", ["*/monthly*", "a.example/*_daily/**", "a.example/***", "*/пациенты*"])
-def test_a_star_within_a_name_is_no_pattern(pattern: str) -> None:
+def test_wildcard_inside_path_segment_is_rejected(pattern: str) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(escape_asset_pattern(pattern), AssetPattern)
 
@@ -70,11 +70,11 @@ def test_a_star_within_a_name_is_no_pattern(pattern: str) -> None:
         ("north.example/**", "north.example/**"),
     ],
 )
-def test_a_pattern_gets_the_member_that_it_lacks(text: str, whole: str, domains: tuple[str, ...]) -> None:
+def test_pattern_without_member_gets_member_prefix(text: str, whole: str, domains: tuple[str, ...]) -> None:
     assert qualify_asset_pattern(text, member="north.example", domains=domains) == whole
 
 
-def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
+def test_first_segment_is_member_only_if_domain_is_known() -> None:
     domains = ("north.example", "south.example", "harbour")
 
     def whole(text: str, **more: bool) -> str:
@@ -92,40 +92,40 @@ def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
 
 @pytest.mark.slow
 @given(PARTS.filter(lambda part: "*" not in part), PARTS.filter(lambda part: "*" not in part))
-def test_a_pattern_covers_the_asset_of_its_name(one: str, other: str) -> None:
+def test_literal_pattern_matches_asset_with_same_name(one: str, other: str) -> None:
     for name in (one, f"{one}/{other}"):
         whole = qualify_asset_pattern(name, member="a.example", domains=("a.example",))
         assert matches_pattern(whole, escape_asset_name(f"a.example/{name}"))
 
 
-def test_a_part_does_not_look_like_two() -> None:
+def test_escaped_segment_containing_slash_is_not_unescaped() -> None:
     name = "clinic.example/_u-cmVsZWFzZWQvYWxs_"
     assert unescape_asset_names(name) == name
 
 
 @pytest.mark.slow
 @given(PARTS, PARTS)
-def test_assets_come_back_and_differ_as_their_names_do(one: str, other: str) -> None:
+def test_asset_name_escaping_round_trips_without_collisions(one: str, other: str) -> None:
     assert unescape_asset_names(escape_asset_name(f"x/{one}")) == f"x/{one}"
     assert (escape_asset_name(one) == escape_asset_name(other)) == (one == other)
 
 
 @pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=30))
-def test_columns_come_back(name: str) -> None:
+def test_column_name_escaping_round_trips(name: str) -> None:
     spelled = escape_column_name(name)
     assert msgspec.convert(spelled, ColumnName) == spelled
     assert unescape_column_name(spelled) == name
     assert unescape_column_name(escape_column_for_rule(name)) == name
 
 
-def test_a_column_that_a_spreadsheet_has_escaped_comes_back_as_it_was() -> None:
+def test_spreadsheet_escape_sequence_in_column_name_is_escaped_again() -> None:
     assert escape_column_name("name_x000D_") == "name_x005F_x000D_"
     assert escape_column_name("How many?\nIn a week") == "How many?_x000A_In a week"
     assert escape_column_name("plain_x_name") == "plain_x_name"
 
 
-def test_a_name_gets_the_article_of_its_first_sound():
+def test_indefinite_article_matches_initial_sound():
     for expected in (
         "an officer",
         "an int64",

@@ -81,7 +81,7 @@ def joined(left: Outcome, right: Outcome) -> Outcome:
 
 
 @given(index_sets)
-def test_ranges_are_a_set_of_indices(indices: frozenset[int]) -> None:
+def test_ranges_round_trip_with_index_sets(indices: frozenset[int]) -> None:
     ranges = convert_indices_to_ranges(indices)
     assert are_ranges_canonical(ranges)
     assert convert_ranges_to_indices(ranges) == indices
@@ -89,7 +89,7 @@ def test_ranges_are_a_set_of_indices(indices: frozenset[int]) -> None:
 
 
 @given(index_sets, index_sets)
-def test_the_meet_of_ranges_is_the_intersection(left: frozenset[int], right: frozenset[int]) -> None:
+def test_meet_of_ranges_is_intersection(left: frozenset[int], right: frozenset[int]) -> None:
     common = intersect_ranges(convert_indices_to_ranges(left), convert_indices_to_ranges(right))
     assert common == convert_indices_to_ranges(left & right)
 
@@ -112,7 +112,7 @@ def test_extents_are_ordered_by_inclusion(
 @pytest.mark.parametrize(
     "ranges", [((1, 0),), ((0, 1), (2, 3)), ((0, 2), (1, 3)), ((4, 5), (0, 1)), ((0, 0), (0, 0))], ids=repr
 )
-def test_a_set_of_indices_has_one_spelling(ranges: Ranges) -> None:
+def test_non_canonical_ranges_are_rejected(ranges: Ranges) -> None:
     with pytest.raises(ValueError, match="ranges must be ascending"):
         Extent(items=ranges)
     with pytest.raises(DecodeError, match="ranges must be ascending"):
@@ -123,7 +123,7 @@ def test_a_set_of_indices_has_one_spelling(ranges: Ranges) -> None:
 
 
 @given(outcomes, outcomes, outcomes)
-def test_the_meet_keeps_the_laws_of_a_lattice(left: Outcome, middle: Outcome, right: Outcome) -> None:
+def test_meet_satisfies_lattice_laws(left: Outcome, middle: Outcome, right: Outcome) -> None:
     """Also in causes: what is said must not depend on which bundle was asked first."""
     assert encode(joined(joined(left, middle), right)) == encode(joined(left, joined(middle, right)))
     assert encode(joined(left, right)) == encode(joined(right, left)), "commutative"
@@ -133,7 +133,7 @@ def test_the_meet_keeps_the_laws_of_a_lattice(left: Outcome, middle: Outcome, ri
 
 
 @given(outcomes, outcomes)
-def test_the_meet_permits_no_more_than_either(left: Outcome, right: Outcome) -> None:
+def test_meet_permits_no_more_than_either_operand(left: Outcome, right: Outcome) -> None:
     both = joined(left, right)
     assert both.mode.rank <= min(left.mode.rank, right.mode.rank)
     for one in (left, right):
@@ -144,12 +144,12 @@ def test_the_meet_permits_no_more_than_either(left: Outcome, right: Outcome) -> 
 
 
 @given(raw)
-def test_normal_is_idempotent(outcome: Outcome) -> None:
+def test_normalization_is_idempotent(outcome: Outcome) -> None:
     assert normalize_outcome(normalize_outcome(outcome, FULL), FULL) == normalize_outcome(outcome, FULL)
 
 
 @pytest.mark.quick
-def test_the_modes_are_ordered() -> None:
+def test_outcome_kinds_are_ranked_from_refuse_to_execute() -> None:
     assert [mode.value for mode in sorted(OutcomeKind, key=lambda m: m.rank)] == [
         "refuse",
         "defer",
@@ -166,7 +166,7 @@ def test_the_modes_are_ordered() -> None:
 
 
 @pytest.mark.quick
-def test_less_than_everything_is_restrict() -> None:
+def test_partial_extent_normalizes_to_restrict() -> None:
     part = Extent(items=FULL.items, columns=((0, 1),))
     assert (
         normalize_outcome(Outcome(mode=OutcomeKind.EXECUTE, extent=part), FULL).mode is OutcomeKind.RESTRICT
@@ -175,7 +175,7 @@ def test_less_than_everything_is_restrict() -> None:
 
 
 @pytest.mark.quick
-def test_an_obligation_is_restrict() -> None:
+def test_outcome_with_obligation_normalizes_to_restrict() -> None:
     obliged = Outcome(mode=OutcomeKind.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
     assert normalize_outcome(obliged, FULL).mode is OutcomeKind.RESTRICT
 
@@ -187,21 +187,21 @@ def test_an_obligation_is_restrict() -> None:
     [Extent(), Extent(items=FULL.items), Extent(columns=FULL.columns)],
     ids=["none", "no column", "no item"],
 )
-def test_an_empty_extent_is_refuse_and_says_so(mode: OutcomeKind, extent: Extent) -> None:
+def test_empty_extent_normalizes_to_refuse_with_cause(mode: OutcomeKind, extent: Extent) -> None:
     found = normalize_outcome(Outcome(mode=mode, extent=extent), FULL)
     assert found.mode is OutcomeKind.REFUSE
     assert [cause.code for cause in found.causes] == ["extent_empty"]
 
 
 @pytest.mark.quick
-def test_a_class_without_columns_is_not_empty_for_want_of_them() -> None:
+def test_extent_of_output_without_columns_is_not_empty() -> None:
     assert not is_extent_empty(NO_TABLE, NO_TABLE)
     assert normalize_outcome(build_execute_outcome(NO_TABLE), NO_TABLE).mode is OutcomeKind.EXECUTE
     assert is_extent_empty(Extent(), NO_TABLE)
 
 
 @pytest.mark.quick
-def test_disjoint_restrictions_leave_nothing() -> None:
+def test_meet_of_disjoint_restrictions_is_refuse() -> None:
     """The zip code or the birth date, never both: one bundle forbids the one, one the other."""
     left = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((0, 0),)))
     right = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((1, 1),)))
@@ -212,14 +212,16 @@ def test_disjoint_restrictions_leave_nothing() -> None:
 
 
 @given(outcomes, outcomes, outcomes)
-def test_what_a_meet_supports_both_support(left: Outcome, right: Outcome, claim: Outcome) -> None:
+def test_claim_supported_by_meet_is_supported_by_both_operands(
+    left: Outcome, right: Outcome, claim: Outcome
+) -> None:
     if supports_claim(joined(left, right), claim):
         assert supports_claim(left, claim)
         assert supports_claim(right, claim)
 
 
 @given(outcomes, outcomes)
-def test_the_meet_of_votes_is_supported_by_each(left: Outcome, right: Outcome) -> None:
+def test_meet_of_votes_is_supported_by_each_vote(left: Outcome, right: Outcome) -> None:
     """So a permit may claim the meet of its votes; it is a claim where it is at least restrict."""
     both = joined(left, right)
     if both.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -234,7 +236,7 @@ def test_support_is_transitive(high: Outcome, middle: Outcome, low: Outcome) -> 
 
 
 @given(outcomes, outcomes)
-def test_support_is_what_the_specification_says(own: Outcome, claim: Outcome) -> None:
+def test_support_matches_specification(own: Outcome, claim: Outcome) -> None:
     by_hand = (
         claim.mode in (OutcomeKind.RESTRICT, OutcomeKind.EXECUTE)
         and (own.mode is OutcomeKind.EXECUTE or own.mode is OutcomeKind.RESTRICT is claim.mode)
@@ -267,13 +269,13 @@ OWN = Outcome(
         ({"causes": (Cause(code="x"),)}, True),
     ],
 )
-def test_a_vote_supports_no_more_than_it_says(changes: dict[str, Any], *, supported: bool) -> None:
+def test_vote_does_not_support_broader_claim(changes: dict[str, Any], *, supported: bool) -> None:
     assert supports_claim(OWN, msgspec.structs.replace(OWN, **changes)) is supported
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("mode", [OutcomeKind.REFUSE, OutcomeKind.DEFER])
-def test_nothing_below_restrict_supports_or_is_claimed(mode: OutcomeKind) -> None:
+def test_refuse_and_defer_neither_support_nor_are_supported(mode: OutcomeKind) -> None:
     low = Outcome(mode=mode, extent=FULL)
     assert not supports_claim(build_execute_outcome(FULL), low)
     assert not supports_claim(low, low)
@@ -281,12 +283,12 @@ def test_nothing_below_restrict_supports_or_is_claimed(mode: OutcomeKind) -> Non
 
 
 @given(outcomes)
-def test_an_outcome_survives_the_wire(outcome: Outcome) -> None:
+def test_outcome_round_trips_through_encoding(outcome: Outcome) -> None:
     assert decode(encode(outcome), Outcome, 10_000) == outcome
 
 
 @pytest.mark.quick
-def test_terms_are_told_apart_by_parameters_and_types() -> None:
+def test_obligations_with_different_parameter_types_are_distinct() -> None:
     text, number = (
         Obligation(code="a", parameters={"rows": "5"}),
         Obligation(code="a", parameters={"rows": 5}),

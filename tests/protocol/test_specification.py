@@ -174,17 +174,17 @@ def of_records() -> list[type[CanonicalStruct]]:
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("form", of_records(), ids=lambda form: form.__name__)
-def test_a_form_is_specified_as_it_is(form: type[CanonicalStruct]) -> None:
+def test_struct_fields_match_specification_table(form: type[CanonicalStruct]) -> None:
     found = [rows for _, name, rows in tables() if name == form.__name__]
     assert found == [rows_of(form)]
 
 
-def test_no_page_specifies_a_form_that_is_not_there() -> None:
+def test_specification_has_no_table_for_unknown_struct() -> None:
     known = {form.__name__ for form in of_records()}
     assert [name for _, name, _ in tables() if name not in known] == []
 
 
-def test_a_table_that_differs_would_be_seen() -> None:
+def test_expected_rows_include_field_type_and_required_flag() -> None:
     rows = rows_of(Header)
     assert ("`at`", "time", "yes") in rows
     assert ("`scopes`", "array of digest, at most 16", "no") in rows
@@ -201,7 +201,7 @@ def code_blocks(page: str) -> list[str]:
     return [textwrap.dedent(block) for block in blocks]
 
 
-def test_the_example_of_the_encoding_is_what_it_says() -> None:
+def test_encoding_example_decodes_to_documented_value() -> None:
     spelled = [
         re.match(r"(?:[0-9a-f]{2} ?)+(?= )", line.strip()) for line in code_blocks("encoding")[0].splitlines()
     ]
@@ -213,7 +213,7 @@ def test_the_example_of_the_encoding_is_what_it_says() -> None:
         assert other.hex(" ") in text
 
 
-def test_the_example_of_a_record_is_the_golden_one() -> None:
+def test_record_example_matches_golden_record() -> None:
     record = build_sample_records()["revocation"]
     text = (SPEC / "record.md").read_text(encoding="utf-8")
     shown = [
@@ -228,7 +228,7 @@ def test_the_example_of_a_record_is_the_golden_one() -> None:
     assert f"{len(record.body_bytes or b'')} bytes" in text
 
 
-def test_the_example_of_a_key_is_the_golden_one() -> None:
+def test_key_example_matches_golden_key() -> None:
     public = derive_sample_key(NORTH).public_key
     block = code_blocks("signatures")[0]
     assert [line.split()[1] for line in block.splitlines()] == [
@@ -238,7 +238,7 @@ def test_the_example_of_a_key_is_the_golden_one() -> None:
     ]
 
 
-def test_the_table_of_quorums_is_that_of_the_code() -> None:
+def test_quorum_table_matches_code() -> None:
     text = (SPEC / "epochs.md").read_text(encoding="utf-8")
     found = re.findall(r"^\| ([nfq]) \| ([0-9 |]+) \|$", text, re.MULTILINE)
     rows = {name: [int(cell) for cell in cells.split(" | ")] for name, cells in found}
@@ -247,7 +247,7 @@ def test_the_table_of_quorums_is_that_of_the_code() -> None:
     assert rows["q"] == [compute_quorum_size(n) for n in rows["n"]]
 
 
-def test_the_example_of_a_meet_holds() -> None:
+def test_meet_example_matches_code() -> None:
     full = build_full_extent(1, 5)
     obligation = Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5})
     some = Extent(items=((0, 0),), columns=((1, 2), (4, 4)))

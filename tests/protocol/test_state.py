@@ -105,7 +105,7 @@ def unread(records: list[AnyRecord]) -> GovernanceIndex:
 
 
 @given(arrivals)
-def test_each_query_reads_the_records_that_it_needs(arrived: list[AnyRecord]) -> None:
+def test_queries_lazily_load_required_records(arrived: list[AnyRecord]) -> None:
     assert [query(unread(arrived)) for query in QUERIES] == everything(GovernanceIndex(arrived))
 
 
@@ -119,7 +119,7 @@ def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], di
 
 @pytest.mark.slow
 @given(arrivals, arrivals)
-def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], right: list[AnyRecord]) -> None:
+def test_states_converge_after_exchanging_all_records(left: list[AnyRecord], right: list[AnyRecord]) -> None:
     one, other = GovernanceIndex(left), GovernanceIndex(right)
     for record in right:
         one.add(record)
@@ -130,7 +130,7 @@ def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], righ
 
 @pytest.mark.slow
 @given(arrivals)
-def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> None:
+def test_query_results_match_naive_set_model(arrived: list[AnyRecord]) -> None:
     state, held = GovernanceIndex(arrived), {r.id: r for r in arrived}
     assert {r.id for r in state.find_adverse_records(SUBJECTS, anybody)} == {
         i for i, r in held.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
@@ -149,19 +149,19 @@ def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> Non
         }
 
 
-def test_a_record_is_new_once() -> None:
+def test_add_returns_false_for_duplicate_record() -> None:
     state = GovernanceIndex()
     assert [state.add(pool()[0]), state.add(pool()[0])] == [True, False]
 
 
-def test_equal_numbers_are_rivals_only_under_one_key() -> None:
+def test_equal_sequence_numbers_conflict_only_under_same_key() -> None:
     policies = [r for r in pool() if r.header.kind == "owner_policy" and r.member == NORTH]
     state = GovernanceIndex(pool())
     assert [len(state.find_conflicting_records(r)) for r in policies] == [1, 1, 0]
     assert [len(state.find_successors(r)) for r in policies] == [1, 1, 0]
 
 
-def test_what_has_no_name_has_no_rivals() -> None:
+def test_unnamed_records_never_conflict() -> None:
     revocations = [r for r in pool() if r.header.kind == "revocation"]
     assert all(get_sequence_key(r) is None for r in revocations)
     assert all(GovernanceIndex(pool()).find_conflicting_records(r) == () for r in revocations)

@@ -36,7 +36,7 @@ def is_a(kind: object, text: str) -> bool:
 
 @pytest.mark.parametrize("kind", [ShortText, Partition, Parameter, ColumnName])
 @pytest.mark.parametrize("verdict", VECTORS)
-def test_texts_of_the_vectors(kind: object, verdict: str) -> None:
+def test_string_types_match_test_vectors(kind: object, verdict: str) -> None:
     for case in VECTORS[verdict]:
         # The bounds of columns are others.
         if kind is not ColumnName or case["name"] not in ("empty", "256 code points"):
@@ -44,7 +44,7 @@ def test_texts_of_the_vectors(kind: object, verdict: str) -> None:
 
 
 @pytest.mark.slow
-def test_exactly_what_moves_cursors_and_turns_lines_is_unshown() -> None:
+def test_only_control_separator_and_bidi_characters_are_rejected() -> None:
     """By the properties that Unicode gives: control characters, separators, and Bidi_Control (UAX 9)."""
     turning = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     marks = {"\u061c", "\u200e", "\u200f"}
@@ -59,7 +59,7 @@ def test_exactly_what_moves_cursors_and_turns_lines_is_unshown() -> None:
 
 
 @pytest.mark.slow
-def test_every_text_of_every_form_is_one_that_can_be_shown() -> None:
+def test_every_struct_string_field_is_safe_to_display() -> None:
     """By its grammar or by this rule, keys of maps among them."""
     bare: set[str] = set()
 

@@ -44,7 +44,7 @@ inline = { weight = 6 }
 """
 
 
-def test_the_line_of_a_key_is_right_whatever_the_text_holds() -> None:
+def test_key_line_numbers_are_correct_in_complex_documents() -> None:
     lines = {
         ("name",): 2,
         ("a = b",): 5,
@@ -72,7 +72,7 @@ def test_the_line_of_a_key_is_right_whatever_the_text_holds() -> None:
 )
 @example(0, "\r\r\n")
 @example(len(TEXT), "\u00a0")
-def test_a_text_with_any_typing_error_is_read_or_named(at: int, typed: str) -> None:
+def test_document_with_typo_parses_or_raises_config_error(at: int, typed: str) -> None:
     try:
         document = parse_toml(TEXT[:at] + typed + TEXT[at:], BYTES_MAX, "a.toml")
     except ConfigError:
@@ -99,7 +99,7 @@ def test_a_text_with_any_typing_error_is_read_or_named(at: int, typed: str) -> N
         ('a = 1\nb = "x', "a.toml:2: b: invalid TOML: Unterminated string at the end of the file."),
     ],
 )
-def test_what_cannot_be_read_is_named_with_its_line(data: str | bytes, said: str) -> None:
+def test_parse_error_reports_line_number(data: str | bytes, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_toml(data, BYTES_MAX, "a.toml")
     assert str(caught.value).startswith(said)
@@ -136,7 +136,7 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         ("listed = 1", "a.toml:1: listed: Expected `array`, got `int`"),
     ],
 )
-def test_a_schema_names_the_innermost_key_that_is_wrong(text: str, said: str) -> None:
+def test_schema_error_reports_innermost_invalid_key(text: str, said: str) -> None:
     document = parse_toml(text, BYTES_MAX, "a.toml")
     with pytest.raises(ConfigError) as caught:
         document.convert(Form, {"weight": "a number"})
@@ -159,7 +159,7 @@ class Whole:
     ] = field(default_factory=dict)
 
 
-def test_a_class_says_how_a_file_writes_its_fields() -> None:
+def test_dataclass_annotations_define_toml_field_formats() -> None:
     text = "name = 'x'\n[[parts]]\nweight = '1'\n[[parts]]\nweight = 2\ncolour = 'green'\n[sizes]\na = 3"
     document = parse_toml(text, BYTES_MAX, "a.toml")
     assert document.read(Whole) == Whole("x", (Part(1), Part(2, "green")), {"a": 3})
@@ -187,7 +187,7 @@ def test_a_class_says_how_a_file_writes_its_fields() -> None:
         ("name = 'x'\n[sizes]\na = 'y'", "a.toml:3: sizes.a: expected a size, got 'y'"),
     ],
 )
-def test_a_mistake_in_a_class_is_named_with_its_line(text: str, said: str) -> None:
+def test_dataclass_field_error_reports_line_number(text: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_toml(text, BYTES_MAX, "a.toml").read(Whole)
     assert str(caught.value).startswith(said)

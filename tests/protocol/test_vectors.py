@@ -37,18 +37,18 @@ def value_of(readable: Any) -> Any:
     return [value_of(item) for item in readable] if isinstance(readable, list) else readable
 
 
-def test_the_code_writes_what_it_wrote_before() -> None:
+def test_generated_vectors_match_golden_files() -> None:
     """If this is meant: `scripts/vectors --write`, and a change of the protocol's version."""
     assert golden.find_differences() == []
 
 
-def test_every_kind_with_a_form_has_a_vector() -> None:
+def test_every_record_kind_has_vector() -> None:
     assert set(VECTORS) == set(KINDS)
 
 
 @pytest.mark.mostly_slow(16)
 @every_vector
-def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
+def test_independent_implementation_of_specification_reproduces_vector(kind: str) -> None:
     """docs/spec/encoding.md, record.md and signatures.md, with hashlib and another Ed25519."""
     case = vector(kind)
     header, body = (encode_with_reference(value_of(case[part])) for part in ("header", "body"))
@@ -74,7 +74,7 @@ def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
 
 @pytest.mark.mostly_slow(8)
 @every_vector
-def test_the_seeds_make_the_signatures(kind: str) -> None:
+def test_seeds_reproduce_vector_signatures(kind: str) -> None:
     case = vector(kind)
     for signature in case["signatures"]:
         private = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(signature["test_only_seed"]))
@@ -85,7 +85,7 @@ def test_the_seeds_make_the_signatures(kind: str) -> None:
 
 @pytest.mark.mostly_slow(8)
 @every_vector
-def test_the_product_reads_the_vector(kind: str) -> None:
+def test_comity_decodes_vector(kind: str) -> None:
     case = vector(kind)
     record = decode_record(bytes.fromhex(case["record"]))
     assert record.id.hex() == case["id"]
@@ -99,7 +99,7 @@ def copy(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_a_difference_is_named(copy: Path) -> None:
+def test_missing_extra_and_changed_vector_files_are_reported(copy: Path) -> None:
     assert golden.find_differences(copy) == []
     records = copy / golden.RECORDS
     vote = json.loads((records / "vote.json").read_text(encoding="utf-8"))
@@ -115,7 +115,7 @@ def test_a_difference_is_named(copy: Path) -> None:
     assert golden.find_differences(copy) == []
 
 
-def test_a_checkpoint_and_its_cosignature_verify_by_the_formats_of_c2sp() -> None:
+def test_checkpoint_and_cosignature_verify_in_c2sp_format() -> None:
     """Text of a checkpoint (tlog-checkpoint) and message of a cosignature (cosignature/v1), without our record."""
     checkpoint, cosignature = vector("checkpoint"), vector("cosignature")
     body, said = value_of(checkpoint["body"]), value_of(cosignature["body"])

@@ -34,7 +34,7 @@ NAMES = ["WARD", "email", "has_email", "ward"]
         (False, (), "*email", ["WARD", "ward"]),
     ],
 )
-def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
+def test_both_readers_agree_on_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
     group = replace(decode_body(build_sample_records()["intent"]).classes[0], listed=listed, columns=columns)
     personal = [
         compute_policy_column_key("email"),

@@ -128,7 +128,7 @@ class Meeting:
         await advance_time_until(condition, WITHIN_S)
 
 
-async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
+async def test_peer_fetches_and_verifies_node_records() -> None:
     """`feed` to its end, `fetch`, and `head` with the certificate of what was made."""
     meeting = Meeting()
     north = meeting.world[NORTH]
@@ -162,7 +162,7 @@ async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
         assert await asking.request("head", asset=f"{NORTH}/plain/b") == {"frame": "records"}
 
 
-async def test_it_takes_an_epoch_that_a_ballot_chose_and_hands_it_on() -> None:
+async def test_peer_adopts_and_forwards_epoch_chosen_by_ballot() -> None:
     meeting = Meeting(MemoryCoalition((NORTH, SOUTH), ballots=True))
     epoch = build_next_epoch(meeting.world, START, certificate="ballot")
     meeting.core.accept_epoch(epoch, sign_ballot_commits(meeting.world, epoch, (NORTH, SOUTH)))
@@ -174,7 +174,7 @@ async def test_it_takes_an_epoch_that_a_ballot_chose_and_hands_it_on() -> None:
     assert meeting.world[SOUTH].holdings.adopt_epoch(page[-1], commits=page).id == epoch.id
 
 
-async def test_a_node_pulls_from_it_and_then_votes() -> None:
+async def test_node_syncs_from_peer_before_voting() -> None:
     """A node that begins goes through its pages first; what it says there is held."""
     meeting = Meeting()
     policy = meeting.organization.create_record(
@@ -188,7 +188,7 @@ async def test_a_node_pulls_from_it_and_then_votes() -> None:
         assert meeting.core.record_set.get(records.read_record(policy).id) is not None
 
 
-async def test_its_vote_is_asked_for_and_its_decline_is_heard() -> None:
+async def test_node_sends_missing_records_to_peer_and_records_its_decline() -> None:
     """It names what it lacks, is sent that with the same ask, and declines by a code."""
     meeting = Meeting()
     meeting.take(meeting.certificates[0].to_bytes())
@@ -208,7 +208,7 @@ async def test_its_vote_is_asked_for_and_its_decline_is_heard() -> None:
         assert tracked.declined == {SOUTH: meeting.code}
 
 
-async def test_what_it_offers_is_held() -> None:
+async def test_node_stores_records_offered_by_peer() -> None:
     meeting = Meeting()
     revoked = meeting.world[SOUTH].certificate
     said = {"reason": "key_lost"}
@@ -269,7 +269,7 @@ def asked_by_the_peer(meeting: Meeting) -> tuple[bytes, bytes, bytes]:
     return credential, intent, ask
 
 
-async def test_a_node_votes_on_what_it_asks() -> None:
+async def test_node_votes_on_vote_request_from_peer() -> None:
     """Intent and ask by the pages: the node names what it lacks, and its vote counts by the pages."""
     meeting = Meeting()
     async with meeting.connected() as asking:
@@ -306,7 +306,7 @@ async def test_a_node_votes_on_what_it_asks() -> None:
         assert (decline["frame"], decline["code"]) == ("problem", "frame_wrong")
 
 
-async def test_what_is_no_request_is_a_problem() -> None:
+async def test_invalid_request_gets_problem_frame() -> None:
     payloads = [
         b"",
         b"\xc0",
@@ -324,7 +324,7 @@ async def test_what_is_no_request_is_a_problem() -> None:
             assert (await asking.request("feed", unheard=1))["frame"] == "page", payload
 
 
-async def test_more_requests_than_a_node_answers_at_once_are_busy() -> None:
+async def test_requests_over_concurrency_limit_get_busy_response() -> None:
     meeting = Meeting()
     async with meeting.connected() as asking:
         count = 2 * peer.IN_FLIGHT_MAX
@@ -352,7 +352,7 @@ async def test_more_requests_than_a_node_answers_at_once_are_busy() -> None:
     ],
     ids=["too long", "no array of four", "an answer", "another version"],
 )
-async def test_a_stream_that_breaks_the_rules_is_ended(data: bytes) -> None:
+async def test_stream_is_closed_on_protocol_violation(data: bytes) -> None:
     meeting = Meeting()
     async with meeting.connected() as asking:
         stream = await meeting.peer.host.new_stream(asking.wire.stream.muxed_conn.peer_id, [peer.REQUEST])

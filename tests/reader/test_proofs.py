@@ -121,7 +121,7 @@ def merge_with_both(table: TableTerms, answers: dict[str, Any], missing: list[st
     return result
 
 
-def test_specified_example_has_the_hashed_bytes():
+def test_merging_specification_example_yields_documented_bytes():
     north, south, result = re.findall(r"```json\n(.*)\n```", proofs.PAGE)
     assert merge_with_both(TERMS, {NORTH: json.loads(north), SOUTH: json.loads(south)}, []) == result.encode()
 
@@ -145,7 +145,7 @@ def generate_cells(random: Random) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("kind", GROUP_VALUES)
-def test_specified_merge_gives_the_hashed_bytes(kind):
+def test_specified_merge_and_comity_produce_identical_bytes(kind):
     random = Random(kind)
     figures = [{"column": "", "kind": "rows"}, {"kind": "persons"}]
     figures += [{"column": "dose", "kind": name} for name in ("values", "sum", "squares", "bins")]
@@ -202,7 +202,7 @@ def test_proofs_of_earlier_releases_verify(release, name, tmp_path):
     assert verify_with_both(*extract_proof(release, name, tmp_path))["omitted_sites"] == []
 
 
-def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
+def test_older_proof_omitting_queried_site_is_not_exact(tmp_path):
     proof, roots_file = extract_proof("ff3d8104", "one-site.proof", tmp_path)
     verified = verify_with_both(proof, roots_file)
     assert verified["pooled"]["missing"] == verified["omitted_sites"] == ["practice.example"]
@@ -214,7 +214,7 @@ def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
     assert "does not check approvals" in output
 
 
-def test_verify_attributes_the_content_of_a_version_to_its_writer(tmp_path):
+def test_verify_attributes_content_claims_to_writer(tmp_path):
     bundle, roots_file = extract_proof("ff3d8104", "export.bundle", tmp_path, "own")
     output = " ".join(run_comity("verify", bundle, "--roots", roots_file).output.split())
     for claim in ("the file's SHA-256 digest is", "the columns are: email", "Comity withheld notes"):
@@ -280,7 +280,7 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
         pytest.param(" WHERE age > 0", (), f"omits {SOUTH}", id="missing site removed"),
     ],
 )
-def test_asker_cannot_remove_a_site(asker, tmp_path, condition, missing, error):
+def test_requester_cannot_remove_site_from_proof(asker, tmp_path, condition, missing, error):
     proof = tmp_path / "proof"
     asker.comity("pool", TOTAL_SQL.format("visits") + condition, "--partial", "--proof", proof)
     ((_, (count, *_)),) = verify_with_both(proof, get_roots_path(asker))["pooled"]["rows"]
@@ -297,7 +297,7 @@ def test_asker_cannot_remove_a_site(asker, tmp_path, condition, missing, error):
 
 
 @pytest.mark.slow
-def test_selecting_fewer_sites_asks_a_new_question_with_an_exact_proof(asker, tmp_path, monkeypatch):
+def test_selecting_fewer_sites_runs_new_query_with_exact_proof(asker, tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_STORE", str(tmp_path))
     sql, proof = TOTAL_SQL.format("visits"), tmp_path / "proof"
     asker.comity("pool", sql)

@@ -134,14 +134,14 @@ def flipped(data: bytes, bit: int) -> bytes:
 
 
 @EITHER
-def test_both_verify_what_the_product_exports(name: str) -> None:
+def test_both_readers_verify_exported_bundles(name: str) -> None:
     assert both_say(GOOD[name], ROOTS, name) == "verified"
 
 
 @pytest.mark.parametrize(
     ("by", "said"), [(CONTEXT_KEY, "verified"), (derive_test_key("operator"), "output_unsigned")]
 )
-def test_both_ask_for_the_signature_of_an_attested_context(by: Any, said: str) -> None:
+def test_both_readers_require_signature_of_attested_context(by: Any, said: str) -> None:
     world = MemoryCoalition(publishers=(NORTH,), edition=Edition.THIRD)
     north, content = world[NORTH], Content(digest=bytes(32), size=1, media_type="text/csv")
     intent = north.intent("plain/a")
@@ -162,7 +162,7 @@ def test_both_ask_for_the_signature_of_an_attested_context(by: Any, said: str) -
         verify_bundle(data, build_genesis_roots(world), engines)
 
 
-def test_both_verify_what_follows_a_ballot() -> None:
+def test_both_readers_verify_bundle_after_ballot() -> None:
     world = build_world_after_ballot()
     north = world[NORTH]
     made = north.record_materialization(obtain_permit(world, north.intent("patients")))
@@ -170,7 +170,7 @@ def test_both_verify_what_follows_a_ballot() -> None:
     assert both_say(data, build_genesis_roots(world), "a ballot") == "verified"
 
 
-def test_both_verify_the_golden_bundle_of_two_ballots() -> None:
+def test_both_readers_verify_golden_bundle_with_two_ballots() -> None:
     vector = json.loads((HERE.parent / "vectors/bundles/ballots.json").read_text(encoding="utf-8"))
     data, roots = bytes.fromhex(vector["bundle"]), parse_roots(vector["roots"])
     assert reader.read_roots(vector["roots"].encode())["epoch"] == roots.epoch
@@ -179,13 +179,13 @@ def test_both_verify_the_golden_bundle_of_two_ballots() -> None:
 
 
 @EITHER
-def test_both_spell_a_bundle_alike(name: str) -> None:
+def test_both_implementations_encode_bundle_identically(name: str) -> None:
     assert closed(opened(name)) == GOOD[name]
 
 
 @pytest.mark.slow
 @EITHER
-def test_a_flipped_bit_anywhere_is_refused(name: str) -> None:
+def test_bundle_with_flipped_bit_is_rejected(name: str) -> None:
     bits = range(8 * len(GOOD[name]))
     for bit in (bits[0], bits[-1], *random.Random(name).sample(bits, FLIPS // 2)):
         damaged = flipped(GOOD[name], bit)
@@ -202,7 +202,7 @@ def refused_by_both(data: bytes) -> bool:
 @pytest.mark.slow
 @given(at=st.integers(0, len(GOOD["refused"]) - 1), count=st.integers(0, 40), put=st.binary(max_size=40))
 @settings(max_examples=40, deadline=None)
-def test_a_replaced_stretch_of_bytes_is_refused(at: int, count: int, put: bytes) -> None:
+def test_bundle_with_replaced_byte_range_is_rejected(at: int, count: int, put: bytes) -> None:
     data = GOOD["refused"]
     damaged = data[:at] + put + data[at + count :]
     assert damaged == data or refused_by_both(damaged)
@@ -210,7 +210,7 @@ def test_a_replaced_stretch_of_bytes_is_refused(at: int, count: int, put: bytes)
 
 @pytest.mark.slow
 @EITHER
-def test_a_record_less_is_refused(name: str) -> None:
+def test_bundle_missing_any_record_is_rejected(name: str) -> None:
     bundle = opened(name)
     for at, record in enumerate(bundle["records"]):
         rest = bundle["records"][:at] + bundle["records"][at + 1 :]
@@ -219,7 +219,7 @@ def test_a_record_less_is_refused(name: str) -> None:
 
 
 @EITHER
-def test_records_out_of_order_or_twice_are_malformed(name: str) -> None:
+def test_unsorted_or_duplicate_records_are_malformed(name: str) -> None:
     bundle = opened(name)
     records = bundle["records"]
     orders = [
@@ -234,7 +234,7 @@ def test_records_out_of_order_or_twice_are_malformed(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_record_that_no_target_needs_is_foreign() -> None:
+def test_record_not_needed_by_any_target_is_rejected() -> None:
     bundle, other = opened("permitted"), opened("refused")
     added = 0
     for record in other["records"]:
@@ -247,7 +247,7 @@ def test_a_record_that_no_target_needs_is_foreign() -> None:
 
 
 @pytest.mark.slow
-def test_targets_are_what_the_closure_begins_with() -> None:
+def test_both_readers_agree_on_modified_target_lists() -> None:
     bundle = opened("permitted")
     ids = [record_id(record) for record in bundle["records"]]
     for target in ids[::7]:
@@ -263,12 +263,12 @@ def test_targets_are_what_the_closure_begins_with() -> None:
         ({"epoch_number": 1, "epoch": bytes(32)}, "pin_not_reached"),
     ],
 )
-def test_other_roots_are_refused(changes: dict[str, Any], code: str) -> None:
+def test_mismatched_roots_are_rejected(changes: dict[str, Any], code: str) -> None:
     for data in GOOD.values():
         assert both_say(data, other_roots(**changes), changes) == code
 
 
-def test_a_fork_of_the_pinned_epoch_is_refused() -> None:
+def test_fork_of_pinned_epoch_is_rejected() -> None:
     data, genesis, second = writer.write({})
     fork, _, other = writer.write({"second.body.started": writer.T - 1})
     assert other != second
@@ -279,7 +279,7 @@ def test_a_fork_of_the_pinned_epoch_is_refused() -> None:
 
 @pytest.mark.mostly_slow(521)
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.name)
-def test_a_bundle_written_by_the_pages(case: Any) -> None:
+def test_bundle_built_from_specification_gets_expected_verdict(case: Any) -> None:
     data, genesis, second = writer.write(case.changes, case.after)
     roots = other_roots(coalition=genesis, epoch_number=1, epoch=second)
     assert both_say(data, roots, case.name) in case.code.split(" or ")
@@ -294,14 +294,14 @@ def of_owner_policy(rules: str = "", name: str = "owner") -> bytes:
 
 
 @pytest.mark.parametrize("name", ["", "Owner", "owners", "old"])
-def test_an_owner_policy_has_one_name(name: str) -> None:
+def test_owner_policy_must_be_named_owner(name: str) -> None:
     assert both_say(of_owner_policy(), ROOTS, "owner") == "verified"
     assert both_say(of_owner_policy(name=name), ROOTS, name) == "name_wrong"
 
 
 @pytest.mark.parametrize("letter", ["x", "\u00e9", "\U0001f600"])
 @pytest.mark.parametrize("beyond", [0, 1])
-def test_rules_of_an_owner_are_bounded_in_bytes(
+def test_owner_policy_rules_are_limited_in_bytes(
     letter: str, beyond: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     head = '@id("x") permit(principal, action, resource);' + " " * 15 + "// "
@@ -313,7 +313,7 @@ def test_rules_of_an_owner_are_bounded_in_bytes(
     assert both_say(data, ROOTS, letter) == ("record_unreadable" if beyond else "verified")
 
 
-def test_the_reader_and_the_product_salt_a_digest_as_the_vector_does() -> None:
+def test_both_implementations_match_salted_digest_vector() -> None:
     vector = json.loads((HERE.parent / "vectors/salted.json").read_text(encoding="utf-8"))
     data, salt, digest = (bytes.fromhex(vector[name]) for name in ("plaintext", "test_only_salt", "digest"))
     assert compute_salted_digest(vector["sha256"], salt) == vector["digest"]
@@ -330,11 +330,11 @@ TEXTS = json.loads((HERE.parent / "vectors" / "texts.json").read_text(encoding="
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", TEXTS["accepted"] + TEXTS["rejected"], ids=lambda case: case["name"])
-def test_texts_of_the_vectors(case: dict[str, str]) -> None:
+def test_reader_string_validation_matches_test_vectors(case: dict[str, str]) -> None:
     assert forms.fits("short", case["text"]) == (case in TEXTS["accepted"])
 
 
-def test_roots_have_the_fingerprint_of_the_page(tmp_path: Path) -> None:
+def test_roots_fingerprint_matches_specification_and_invalid_roots_are_rejected(tmp_path: Path) -> None:
     coalition = "c5f780265b206f8e8b1050660900778c54d36796cdc5a4e18e7ea12e2b254bf5"
     text = f'name = "test"\ncoalition = "{coalition}"\nepoch_number = 0\nepoch = "{coalition}"\n'
     roots = reader.read_roots(f"{text}made = 2027-01-15T08:00:00Z\n".encode())
@@ -359,7 +359,7 @@ def test_roots_have_the_fingerprint_of_the_page(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_program_says_by_its_exit_whether_a_bundle_verifies(tmp_path: Path) -> None:
+def test_reader_exit_code_reflects_verification_result(tmp_path: Path) -> None:
     coalition = ROOTS.coalition.hex()
     roots, bundle, damaged = tmp_path / "roots.toml", tmp_path / "good.bundle", tmp_path / "bad.bundle"
     roots.write_text(
@@ -381,7 +381,7 @@ def test_the_program_says_by_its_exit_whether_a_bundle_verifies(tmp_path: Path) 
 @pytest.mark.parametrize(
     "name", [path.name for path in HERE.glob("*.py") if not path.name.startswith("test_")]
 )
-def test_the_reader_shares_no_code_with_the_product(name: str) -> None:
+def test_reader_imports_no_comity_code(name: str) -> None:
     tree = ast.parse((HERE / name).read_text(encoding="utf-8"))
     imported = {
         module.split(".")[0]

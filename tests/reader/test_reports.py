@@ -38,7 +38,7 @@ def differs_only_in_wording(files: dict[str, bytes], other: dict[str, bytes]) ->
 
 @pytest.mark.mostly_slow(19)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case['report']}: {case['about']}")
-def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
+def test_report_vector_gives_expected_result(case: dict[str, Any]) -> None:
     files, after = unzipped(case["report"]), unzipped(case["after"]) if "after" in case else None
     result = reports.verify(files, case["fingerprint"], after, case.get("witness", ""))
     good = (unzipped(other["report"]) for other in CASES if other["result"]["status"] == 0)
@@ -55,7 +55,7 @@ def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "column", ["outcome", "at", "asset", "member", "purpose", "decision", "answer", "versions", "votes"]
 )
-def test_a_changed_column_does_not_follow_from_the_records(column: str) -> None:
+def test_report_with_tampered_column_is_rejected(column: str) -> None:
     case = next(case for case in CASES if case["result"].get("whole"))
     report = reports.Report(unzipped(case["report"]), case["fingerprint"])
     report.rows[0][column] += "x"
@@ -63,5 +63,5 @@ def test_a_changed_column_does_not_follow_from_the_records(column: str) -> None:
         report.result()
 
 
-def test_other_roots_are_refused() -> None:
+def test_wrong_roots_fingerprint_is_rejected() -> None:
     assert "fingerprint" in reports.verify(unzipped(CASES[0]["report"]), "0" * 64)["reason"]

@@ -127,7 +127,7 @@ class Story:
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(("later", "ballots"), [(False, False), (True, False), (True, True)])
-def test_both_name_the_quorum_behind_a_crossing(later, ballots):
+def test_both_readers_report_quorum_vouching_for_cross_coalition_input(later, ballots):
     story = Story(later=later, ballots=ballots)
     assert len(story.body.epochs) == 1 + later
     assert (
@@ -136,7 +136,7 @@ def test_both_name_the_quorum_behind_a_crossing(later, ballots):
     )
 
 
-def test_both_follow_a_pooled_result_to_a_third_level():
+def test_both_readers_trace_pooled_result_into_third_coalition():
     story = Story()
     alliance, regional = story.upper, story.upper[NORTH].record_materialization(story.permit)
     copy_execution_records(alliance, NORTH, INSTITUTE)
@@ -182,19 +182,19 @@ def story():
     return Story(later=True)
 
 
-def test_a_permit_that_is_signed_again_for_a_good_voucher_verifies(story):
+def test_permit_signed_again_with_valid_voucher_verifies(story):
     assert both_say(story.upper, story.lied(**story.signed(not_after=START + 999))) == (set(), set())
 
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("reason", "lie"), LIES.values(), ids=LIES)
-def test_both_catch_a_quorum_that_lies(story, reason, lie):
+def test_both_readers_detect_quorum_relying_on_invalid_voucher(story, reason, lie):
     assert both_say(story.upper, story.lied(**lie(story))) == (reason, "judgement_differs")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edition", [4, 5])
-def test_the_permits_of_the_conformance_vectors_have_the_right_flags(edition):
+def test_conformance_vector_permits_have_correct_flags(edition):
     data = (
         resources.files("comity.attestation.bundles").joinpath(f"conformance-{edition}.bundle").read_bytes()
     )

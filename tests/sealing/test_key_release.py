@@ -71,7 +71,7 @@ def refusal(asked, **changes) -> str:
 
 
 @pytest.mark.quick
-def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, asked):
+def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(here, asked):
     study = create_sealed_study(here)
     north, institute = study.north, study.institute
     old, _ = study.release(1), study.release(2)
@@ -107,7 +107,7 @@ def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, 
     assert refusal(asked).startswith("adverse_held")
 
 
-def test_a_wrong_version_a_stricter_rule_and_a_missing_release_end_the_keys(here, asked):
+def test_keys_are_denied_after_invalidation_stricter_rule_or_missing_release(here, asked):
     study = create_sealed_study(here)
     north, institute, both = study.north, study.institute, [study.north, study.institute]
     version = study.release()
@@ -134,7 +134,7 @@ def test_a_wrong_version_a_stricter_rule_and_a_missing_release_end_the_keys(here
     assert refusal(asked).startswith("permit_expired")
 
 
-def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(here, asked, caplog):
+def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(here, asked, caplog):
     south, east = here.member(SOUTH), here.member(EAST)
     study = create_sealed_study(here, SEALED_POLICY, "", south, east)
     north, institute = study.north, study.institute
@@ -162,7 +162,7 @@ def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(h
         study.read_as_institute(wait_max_s=0.0)
 
 
-def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, asked, monkeypatch):
+def test_many_partitions_use_one_key_request_and_expired_permit_is_renewed(here, asked, monkeypatch):
     study = create_sealed_study(here)
     names = [f"p{number}" for number in range(12)]
     with comity.step(
@@ -186,7 +186,7 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
 
 
-def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monkeypatch):
+def test_only_attested_process_gets_keys_at_tier_two(here, asked, monkeypatch):
     rule = build_asset_rule(
         "pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2"
     )
@@ -212,7 +212,7 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
         fetch_decryption_keys(institute, institute.bridge.get_step(step.intent))
 
 
-def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
+def test_key_release_records_from_non_writer_are_ignored(here, monkeypatch):
     study, for_step = create_sealed_study(here), sealing_keys.prepare_input_keys
     version = bytes.fromhex(study.release())
     study.read_as_institute()
@@ -232,7 +232,7 @@ def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
     assert study.list_key_holders() == before
 
 
-def test_files_with_the_same_plaintext_stand_in_unless_their_version_has_ended(here):
+def test_file_with_same_plaintext_is_readable_unless_its_version_is_invalidated(here):
     """Only before the fifth edition. From it on, no two sealed versions have the same digest."""
     with use_founding_edition(Edition.FOURTH):
         study = create_sealed_study(here)

@@ -121,7 +121,7 @@ def killed(monkeypatch, method: str, work, when=lambda *_: True) -> None:
 
 
 @pytest.mark.parametrize("form", ["parquet", "csv"])
-def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here, form):
+def test_partner_cannot_confirm_guess_about_pending_or_declined_result(here, form):
     study = create_sealed_study(here, WAITS)
     north, institute, officer = study.north, study.institute, officer_of(study.north)
     store, own = study.build_step_options(north, format=form)["store"], north.home / f"data/released.{form}"
@@ -178,7 +178,7 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
         partner_reads()
 
 
-def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch):
+def test_salt_survives_kills_rollback_and_in_place_sealing(here, monkeypatch):
     study = create_sealed_study(here, WAITS)
     north, ours, officer = study.north, study.build_step_options(study.north), officer_of(study.north)
     own, copied = north.home / "data", study.shared / f"{RELEASED}.parquet"
@@ -226,7 +226,7 @@ def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch
     assert reads().equals(build_marked_table(4))
 
 
-def test_a_bucket_gets_the_salt_only_beside_the_plaintext(here):
+def test_bucket_sidecar_includes_salt_only_for_unsealed_data(here):
     study = create_sealed_study(here, WAITS)
     officer = officer_of(study.north)
     with run_s3_server() as options:
@@ -245,7 +245,7 @@ def test_a_bucket_gets_the_salt_only_beside_the_plaintext(here):
                 step.write("pooled", build_marked_table())
 
 
-def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, monkeypatch):
+def test_no_write_path_leaks_unsalted_digest_of_sealed_data(here, tmp_path, monkeypatch):
     listed = build_asset_rule(
         "summary", '@mode("restrict") @reason("no") @obliges("without_listed(column=name, list=drafts/no)")'
     )
@@ -317,7 +317,7 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
     assert compared["outcome"] == "passed"
 
 
-def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
+def test_step_without_salt_support_is_refused_and_leaks_no_digest(here):
     study = create_sealed_study(here, WAITS)
     north, guess = study.north, b"patients\n35\n"
     answer = north.step("released")
@@ -349,7 +349,7 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     assert "Make sure that the step returns a table" in str(get_step_failure(run, "released"))
 
 
-def test_a_coalition_of_the_fourth_edition_goes_on_and_salts_after_its_upgrade(here):
+def test_fourth_edition_coalition_salts_digests_after_upgrade(here):
     with use_founding_edition(Edition.FOURTH):
         study = create_sealed_study(here, WAITS)
     north, institute, own = study.north, study.institute, study.north.home / "data/released.parquet"

@@ -46,7 +46,7 @@ def sealed(data: bytes) -> bytes:
     return file.getvalue()
 
 
-def test_wycheproof_agrees_on_chunked_encryption():
+def test_chunked_decryption_matches_wycheproof_vectors():
     if not (named := os.environ.get("COMITY_SEALING_VECTORS")):
         pytest.skip("COMITY_SEALING_VECTORS names no file")
     suite = json.loads(Path(named).read_text())
@@ -80,7 +80,7 @@ def chunked(data: bytes, salt: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("order", ["0", "01", "012", "013", "0213", "01123", "01233"])
-def test_chunks_open_only_complete_and_in_order(order):
+def test_chunks_decrypt_only_when_complete_and_in_order(order):
     data = Random(1).randbytes(2 * CHUNK)
     parts = chunked(data, bytes(24))
     assert decrypt_chunks(PATH, parts, KEY, HEADING.to_bytes(), len(data)).data == data
@@ -88,11 +88,11 @@ def test_chunks_open_only_complete_and_in_order(order):
         decrypt_chunks(PATH, [parts[int(number)] for number in order], KEY, HEADING.to_bytes(), 4 * CHUNK)
 
 
-def test_a_stored_file_still_opens():
+def test_golden_sealed_file_still_decrypts():
     assert parse_sealed_file(PATH, base64.b64decode(STORED)).decrypt(KEY).data == b"rows"
 
 
-def test_the_key_of_a_heading_never_changes():
+def test_key_derivation_from_header_matches_specification():
     """Computed again from docs/spec/sealing.md. With another key, no stored file would open."""
     salt = hashlib.sha256(
         msgpack.packb({"domain": "comity seal v1", "partition": "2026", "start": bytes(32)})
@@ -108,7 +108,7 @@ def test_the_key_of_a_heading_never_changes():
 @pytest.mark.parametrize(
     "size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, CHUNK_BYTES, CHUNK_BYTES + 1, 257 * CHUNK]
 )
-def test_a_file_has_the_specified_ciphertext_and_opens(size):
+def test_file_has_specified_ciphertext_and_decrypts(size):
     data = Random(size).randbytes(size)
     file = sealed(data)
     ciphertext = file[len(HEADING.to_bytes()) : -40]
@@ -116,7 +116,7 @@ def test_a_file_has_the_specified_ciphertext_and_opens(size):
     assert parse_sealed_file(PATH, file).decrypt(KEY).data == data
 
 
-def test_no_changed_file_opens():
+def test_truncated_or_modified_file_fails_to_decrypt():
     whole, random = sealed(b"rows" * 8), Random(1)
     changed = [whole[:end] for end in range(len(MAGIC), len(whole))] + [
         whole + b"\0",
@@ -130,7 +130,7 @@ def test_no_changed_file_opens():
             parse_sealed_file(PATH, content).decrypt(KEY)
 
 
-def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):
+def test_oversized_file_is_rejected_on_write_and_read(monkeypatch):
     file = parse_sealed_file(PATH, sealed(b"rows"))
     monkeypatch.setattr(sealed_files, "FILE_BYTES_MAX", 3)
     with pytest.raises(FileError, match="Partition the asset"):

@@ -52,7 +52,7 @@ def here(tmp_path, monkeypatch):
         yield running
 
 
-def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
+def test_script_and_partner_read_sealed_asset_only_under_permit(here):
     study = create_sealed_study(here, rules=SMALL)
     north, institute, ours = study.north, study.institute, study.build_step_options(study.north)
     run_source_step("patients", build_marked_table(), **ours)
@@ -107,7 +107,7 @@ TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=va
 
 
 @pytest.mark.quick
-def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here):
+def test_dagster_seals_graphs_and_checks_and_denies_ungoverned_reads(here):
     study, seen = create_sealed_study(here), []
 
     def assets():
@@ -178,7 +178,7 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         defs.load_asset_value("patients")
 
 
-def test_a_command_and_an_agent_have_plaintext_only_in_memory(here, tmp_path, monkeypatch):
+def test_command_and_agent_get_plaintext_only_in_memory(here, tmp_path, monkeypatch):
     study = create_sealed_study(here)
     north = study.north
     run_source_step("patients", build_marked_table(), **study.build_step_options(north, format="csv"))
@@ -206,7 +206,7 @@ def test_a_command_and_an_agent_have_plaintext_only_in_memory(here, tmp_path, mo
 
 
 @pytest.mark.quick
-def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
+def test_officer_previews_and_approves_sealed_result_before_partner_reads(here):
     study = create_sealed_study(here, SEALED_POLICY + EACH_VERSION)
     north, store = study.north, study.build_step_options(study.north)["store"]
     officer = CredentialHolder.create(north, "person").issue_credential(
@@ -231,7 +231,7 @@ def _records(answer):
     return [answer["record"]] if "record" in answer else answer["records"]
 
 
-def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, monkeypatch):
+def test_versions_can_be_sealed_in_place_restored_and_unsealed(here, monkeypatch):
     study = create_sealed_study(here, UNSEALED_POLICY)
     north, own = study.north, study.north.home.parent / "own"
     ours = {"home": north.home, "store": comity.Files(own, exchange=study.shared, publish=["released"])}
@@ -300,7 +300,7 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     )
 
 
-def test_only_sealing_needs_a_new_cryptography(here, monkeypatch):
+def test_only_sealing_requires_recent_cryptography_package(here, monkeypatch):
     study = create_sealed_study(here)
     monkeypatch.setitem(sys.modules, "cryptography.cobblestone", None)
     run_source_step("summary", build_marked_table(), **study.build_step_options(study.north))
@@ -311,7 +311,7 @@ def test_only_sealing_needs_a_new_cryptography(here, monkeypatch):
         pytest.fail("the work has begun")
 
 
-def test_what_a_killed_step_has_staged_replaces_no_version_with_equal_plaintext(here):
+def test_staged_file_of_killed_step_does_not_replace_identical_version(here):
     study = create_sealed_study(here)
     ours, staged = study.build_step_options(study.north), study.north.home / "data/.next"
     run_source_step("patients", build_marked_table(), **ours)

@@ -64,7 +64,7 @@ def here():
         yield running
 
 
-def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here, tmp_path, monkeypatch):
+def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(here, tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
     monkeypatch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
     study = SealedStudy(here, create_query_member(here, NORTH), here.member(INSTITUTE))
@@ -128,7 +128,7 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
         command_line.run_comity("verify", report, "--roots", report / "roots.toml", status=0)
 
 
-def test_a_bucket_is_sealed_in_place_and_read_by_a_partner(here):
+def test_bucket_is_sealed_in_place_and_readable_by_partner(here):
     study = create_sealed_study(here, UNSEALED_POLICY)
     with run_s3_server() as options, pytest.MonkeyPatch.context() as patched:
         shared = {"exchange": create_bucket(options, "sealed").address, "exchange_options": options}
@@ -168,7 +168,7 @@ def test_a_bucket_is_sealed_in_place_and_read_by_a_partner(here):
         )
 
 
-def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monkeypatch):
+def test_data_stays_sealed_with_rollback_preview_worker_and_large_table(here, monkeypatch):
     study = create_sealed_study(here)
     north, ours = study.north, study.build_step_options(study.north)
 
@@ -214,7 +214,7 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     assert find_unencrypted_files(here.place) == []
 
 
-def test_a_study_of_an_older_edition_gets_no_ciphertext(here):
+def test_sealed_output_to_older_edition_coalition_is_refused(here):
     study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
     here.create_coalition("home", [study.north], SEALED_POLICY)
     with use_founding_edition(Edition.THIRD):
@@ -226,7 +226,7 @@ def test_a_study_of_an_older_edition_gets_no_ciphertext(here):
 
 
 @pytest.mark.quick
-def test_a_file_that_a_restored_node_does_not_know_is_named(here):
+def test_sealing_reports_file_unknown_to_restored_node(here):
     north, own = here.member(NORTH), here.place / "own"
     here.create_coalition("home", [north], SEALED_POLICY)
     file = back_up_node(north)

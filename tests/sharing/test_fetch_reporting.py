@@ -76,7 +76,7 @@ def assert_no_copy_is_due(*texts):
 
 
 @pytest.mark.quick
-def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatch):
+def test_uses_shows_fetched_tables_with_latest_fetch_time(here, monkeypatch):
     study, clock = create_shared_study(here), ShiftedClock(monkeypatch)
     study.release(1)
     study.read()
@@ -97,7 +97,7 @@ def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatc
     assert "received copies" not in text
 
 
-def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits):
+def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     officer, north = study.create_release_officer(), study.north
     study.release(1)
@@ -127,7 +127,7 @@ def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" in page
 
 
-def test_a_result_is_fetched_again_after_its_approval_has_ended(here, monkeypatch):
+def test_released_result_can_be_refetched_after_approval_expires(here, monkeypatch):
     """The ids of records are random, so several partitions try both orders of the release and the fetch."""
     study, clock = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION), ShiftedClock(monkeypatch)
     keys = list("abcdefgh")
@@ -145,7 +145,7 @@ def test_a_result_is_fetched_again_after_its_approval_has_ended(here, monkeypatc
             step.write("pooled", step.read(f"{NORTH}/released"))
 
 
-def test_a_result_with_the_most_approvals_is_fetched(here):
+def test_result_with_maximum_number_of_approvals_can_be_fetched(here):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     (row,) = study.north.comity("release", "list")
@@ -174,7 +174,7 @@ def sign_approvals(study, row, count):
         )
 
 
-def test_a_withdrawal_names_the_recipient_and_no_copy_to_delete(here):
+def test_withdrawal_lists_recipient_but_no_copy_to_delete(here):
     obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
     study = create_shared_study(
         here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
@@ -192,7 +192,7 @@ def test_a_withdrawal_names_the_recipient_and_no_copy_to_delete(here):
     assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>no known copies</td>" in page
 
 
-def test_no_copy_of_a_shared_asset_is_due_or_to_be_removed(here):
+def test_shared_asset_never_prompts_to_create_or_remove_copy(here):
     study = create_shared_study(here, UNSEALED_POLICY + RELEASE, "", here.member(SOUTH))
     north = study.north
     study.release()
@@ -206,7 +206,7 @@ def test_no_copy_of_a_shared_asset_is_due_or_to_be_removed(here):
     assert_no_copy_is_due(text)
 
 
-def test_a_stopped_share_leaves_no_copy_due(here):
+def test_stopped_share_leaves_no_pending_copy(here):
     study = create_shared_study(here, UNSEALED_POLICY + RELEASE)
     study.release()
     study.north.comity("share", "released", "--stop")
@@ -215,7 +215,7 @@ def test_a_stopped_share_leaves_no_copy_due(here):
 
 
 @pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
-def test_an_officer_sees_older_results_and_their_difference_from_the_nodes_files(here, text):
+def test_officer_previews_older_results_and_diffs_from_node_files(here, text):
     """The node's settings name no store."""
     study = create_shared_study(here, text + EACH_VERSION, agents_data=(), agents_results="")
     back_up_node(study.north)

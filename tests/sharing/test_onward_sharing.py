@@ -69,7 +69,7 @@ def list_obstacles(study, version, member=SOUTH):
 @pytest.mark.parametrize(
     "text", [pytest.param(UNSEALED_POLICY, marks=pytest.mark.quick), SEALED_POLICY], ids=["clear", "sealed"]
 )
-def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here, monkeypatch, text):
+def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monkeypatch, text):
     # The list must arrive with the rows, and not only with the next poll.
     monkeypatch.setattr("comity.node.api.partner_terms.POLL_INTERVAL_S", 3_600)
     study, south = start(here, text)
@@ -92,7 +92,7 @@ def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here,
 
 
 @pytest.mark.parametrize("waived", ["staging", "released"])
-def test_waiver_lifts_the_restriction(here, waived):
+def test_waiver_removes_forwarding_restriction(here, waived):
     study, south = start(here)
     study.release()
     study.north.comity("waive", "--asset", f"{INSTITUTE}/{waived}")
@@ -101,7 +101,7 @@ def test_waiver_lifts_the_restriction(here, waived):
     assert try_read(study, south) == ""
 
 
-def test_restriction_follows_the_owners_current_list(here):
+def test_restriction_follows_owners_current_recipient_list(here):
     study, _ = start(here)
     study.release()
     version = forward(study)
@@ -141,7 +141,7 @@ def test_share_from_an_earlier_release_is_unchanged(here):
     assert try_read(study, south) == ""
 
 
-def test_approval_for_one_member_does_not_let_it_forward_again(here):
+def test_approved_recipient_cannot_forward_data_further(here):
     east = here.member(EAST)
     study, south = start(here, UNSEALED_POLICY, east)
     study.release()
@@ -154,7 +154,7 @@ def test_approval_for_one_member_does_not_let_it_forward_again(here):
     assert f"{NORTH} must first run" in try_read(study, east, f"{SOUTH}/released")
 
 
-def test_common_exchange_gets_no_copy(here, tmp_path):
+def test_restricted_data_is_not_copied_to_common_exchange(here, tmp_path):
     study, _ = start(here)
     study.release()
     run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
@@ -183,7 +183,7 @@ def test_rows_appended_by_an_earlier_run_stay_restricted(here):
     assert f"{NORTH} must first run" in try_read(study, south)
 
 
-def test_excluded_member_gets_no_pooled_answer(here):
+def test_excluded_member_gets_no_pooled_query_result(here):
     study, south = start(here, UNSEALED_POLICY + pooling_study.TERMS.format("visits"))
     study.release(pooling_study.build_visits_table(cardiology=40))
     run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
@@ -200,7 +200,7 @@ def test_excluded_member_gets_no_pooled_answer(here):
     )
 
 
-def test_member_of_another_coalition_is_excluded_and_learns_no_owner(here):
+def test_member_of_other_coalition_is_excluded_without_revealing_owner(here):
     study, east = create_shared_study(here), here.member(EAST)
     other = here.create_coalition(
         "other",
@@ -229,7 +229,7 @@ def test_restriction_survives_pruning_and_a_restart_while_the_owner_is_offline(h
 
 
 @pytest.mark.parametrize("loss", ["restore", "damage"])
-def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
+def test_lost_recipient_lists_block_copies_until_owner_reconnects(here, loss):
     study, _ = start(here, shares=False)
     study.north.comity("share", "released")
     study.release()
@@ -248,7 +248,7 @@ def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
     wait_until_truthy(lambda: "must first run" in list_obstacles(study, version)[0])
 
 
-def test_owners_unconfirmed_restore_does_not_lift_the_restriction(here):
+def test_owners_unconfirmed_restore_does_not_remove_restriction(here):
     study, _ = start(here, shares=False)
     study.north.comity("share", "released")
     study.release()
@@ -262,7 +262,7 @@ def test_owners_unconfirmed_restore_does_not_lift_the_restriction(here):
     assert list_obstacles(study, version)
 
 
-def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
+def test_read_is_refused_if_recipient_list_cannot_be_stored(here):
     study = create_shared_study(here, shares=False)
     study.institute.bridge.list_partner_assets()
     note = study.institute.home / "partner-shares.json"
@@ -274,7 +274,7 @@ def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
         study.read(wait_max_s=2.0)
 
 
-def test_terms_arrive_in_pages(here, monkeypatch):
+def test_share_terms_are_paginated(here, monkeypatch):
     monkeypatch.setattr("comity.node.core.share_listing.PARTITIONING_BYTES_MAX", 1)
     study = create_shared_study(here)
     for name in "abc":
@@ -283,7 +283,7 @@ def test_terms_arrive_in_pages(here, monkeypatch):
     assert study.institute.run_for_output("share").count("is shared with you") == 4
 
 
-def test_wide_table_is_abbreviated(here):
+def test_share_listing_truncates_columns_of_wide_table(here):
     study = create_shared_study(here)
     study.release(pd.DataFrame({f"c{number}": [1] for number in range(200)}))
     assert "c19 and 180 more" in study.north.run_for_output("share")
@@ -293,7 +293,7 @@ def test_wide_table_is_abbreviated(here):
 @pytest.mark.parametrize(
     ("release", "warning"), [("0.4.0", "cannot fetch"), ("0.5.0", "ignores the recipient list")]
 )
-def test_share_warns_about_older_recipients(here, monkeypatch, release, warning):
+def test_share_warns_about_recipients_on_older_releases(here, monkeypatch, release, warning):
     monkeypatch.setattr("comity.node.core.feed_cursors.__version__", release)
     study = create_shared_study(here)
     assert wait_until_truthy(lambda: warning in study.north.run_for_output("share"))

@@ -46,7 +46,7 @@ def wait_until_unavailable(study):
 
 
 @pytest.mark.quick
-def test_failed_check(here):
+def test_failed_check_at_partner_fails_only_dependent_step(here):
     study = create_shared_study(here)
     study.north.bridge.record_check(CheckRequest("released", study.release(), "positive", passed=False))
     assert "observation_failed" in wait_until_unavailable(study)
@@ -54,7 +54,7 @@ def test_failed_check(here):
     assert study.institute.bridge.list_partner_assets() == []
 
 
-def test_invalidation(here):
+def test_invalidation_at_partner_fails_only_dependent_step(here):
     study = create_shared_study(here)
     study.north.comity("invalidate", study.release(), "--check", "wrong")
     assert wait_until_unavailable(study)
@@ -72,12 +72,12 @@ def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
     assert "does not share" in run_project(study)
 
 
-def test_asset_that_was_never_listed_gets_a_stand_in(here, caplog):
+def test_never_listed_partner_asset_gets_placeholder(here, caplog):
     assert "materialize the asset in a governed step" in run_project(create_shared_study(here))
     assert f"placeholder for {RELEASED}" in caplog.text
 
 
-def test_stand_in_yields_to_an_asset_that_is_merged_in_later(tmp_path):
+def test_placeholder_is_replaced_by_asset_merged_later(tmp_path):
     reader = dg.asset(name="pooled", ins={"rows": dg.AssetIn([NORTH, "released"])})(lambda rows: rows)
     governed = govern(dg.Definitions(assets=[reader]), home=tmp_path, code_root=tmp_path)
     later = dg.AssetSpec([NORTH, "released"], description="merged later")
@@ -85,7 +85,7 @@ def test_stand_in_yields_to_an_asset_that_is_merged_in_later(tmp_path):
     assert merged.resolve_asset_graph().get(later.key).description == "merged later"
 
 
-def test_outage_and_dismissal(here):
+def test_partner_outage_and_dismissal_fail_only_dependent_step(here):
     others = [here.member(SOUTH), here.member(EAST)]
     study, draft = create_shared_study(here, UNSEALED_POLICY, "", *others), here.place / "next.toml"
     study.release()

@@ -155,7 +155,7 @@ def test_mapping_loads_the_same_partitions_as_within_one_project(study, name, de
         dg.TimeWindowPartitionsDefinition("2024-01", fmt="%Y-%m", cron_schedule="0 0 1 */3 *"),
     ],
 )
-def test_partitioning_survives_the_wire(definition):
+def test_partitions_definition_round_trips_through_encoding(definition):
     terms = ShareTerms(f"{NORTH}/a", partitioning=to_partitioning(definition, None))
     (received,) = decode_response(encode_frame(SharesFrame(terms=(terms,)))).terms
     assert build_partitions_definition(received.partitioning) == definition
@@ -268,7 +268,7 @@ def test_truncated_listing_is_not_read_as_all_partitions(here, monkeypatch):
     assert "only 1 of them could be listed" in run(define_project(study, reader), None)
 
 
-def test_partitioning_is_stored_by_the_reader_and_follows_the_writer(here):
+def test_reader_caches_partitioning_and_follows_writer_changes(here):
     study = create_shared_study(here, shares=False)
     write(study, "released", DAILY, ["2024-02-01", "2024-02-02"])
     study.north.comity("share", "released", "--stop")

@@ -33,7 +33,7 @@ with comity.step(outputs=["partner_export"]) as step:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_nine_commands_lead_to_a_verified_read(monkeypatch):
+def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
     invite, join, share = _parse_console_block(re.search(r"```console\n(.*?)```", PAGE, re.DOTALL)[1])
     in_dagster, in_script = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[:2]
     typed = []

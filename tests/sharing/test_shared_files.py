@@ -29,7 +29,7 @@ def names(files):
     return sorted(path.name for path in files.get_folder(ASSET, "").iterdir())
 
 
-def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(tmp_path):
+def test_upload_parts_are_idempotent_and_gap_or_wrong_digest_is_rejected(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 2 * len(DATA))
     for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), *[(4, DATA[4:], DIGEST)] * 2):
         files.write_chunk(upload(), offset, part, digest)
@@ -42,7 +42,7 @@ def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(
     assert names(files) == [f"1-{DIGEST}", f"2-{DIGEST}"]
 
 
-def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
+def test_sealed_upload_requires_seal_from_its_own_start_record(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 10_000)
     heading = SealedFileHeader(ASSET, bytes(8) + derive_seal_salt(bytes(32), ""))
     sealed = heading.to_bytes() + b"ciphertext" + SEALED_FOOTER.pack(bytes.fromhex(DIGEST), len(DATA))
@@ -52,7 +52,7 @@ def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
     assert names(files) == [f"1-{DIGEST}.sealed"]
 
 
-def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_path):
+def test_unrecorded_file_is_replaced_by_retry_and_deleted_after_a_day(tmp_path):
     files = SharedFileStore(tmp_path / "shared", len(DATA))
     files.write_chunk(upload(start=b"\x01" * 32), 0, DATA)
     files = SharedFileStore(tmp_path / "shared", len(DATA))
@@ -65,7 +65,7 @@ def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_p
     assert names(files) == []
 
 
-def test_an_answer_has_exactly_the_bytes_that_it_announces():
+def test_range_response_must_match_its_declared_size():
     whole = FileRangeHeader((4, 6)).to_prefixed_bytes() + DATA[1:]
     assert parse_file_range_response(whole, 1)[1] == DATA[1:]
     for answer, offset in (

@@ -64,7 +64,7 @@ def after_ranges(monkeypatch, count, act):
 
 
 @pytest.mark.quick
-def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
+def test_share_starts_with_next_version_and_stops_immediately(here):
     study = create_shared_study(here, shares=False)
     study.release(1)
     error = refusal(study.read)
@@ -95,7 +95,7 @@ def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
     assert study.north.comity("share") == []
 
 
-def test_an_own_asset_whose_name_looks_like_a_partners_is_not_waited_for(here, tmp_path):
+def test_own_asset_named_like_partner_asset_fails_without_waiting(here, tmp_path):
     north = here.member(NORTH)
     here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
     place = {"home": north.home, "store": tmp_path}
@@ -105,7 +105,7 @@ def test_an_own_asset_whose_name_looks_like_a_partners_is_not_waited_for(here, t
     assert not error.retryable
 
 
-def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
+def test_share_rejects_non_partners_patterns_and_other_members_assets(here):
     north = create_shared_study(here, build_policy_toml({"*/released": "health"}), shares=False).north
     for words, told in (
         (("released", "--to", SOUTH), "not a partner"),
@@ -119,7 +119,7 @@ def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
     assert north.comity("share") == []
 
 
-def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeypatch):
+def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
     south = here.member(SOUTH)
     study = create_shared_study(here, UNSEALED_POLICY, "", south)
     study.north.comity("share", "drafts/other")
@@ -151,7 +151,7 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
     assert [body.permit.hex() for body in given(study)] == [permitted.permit]
 
 
-def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatch):
+def test_fetch_is_recorded_per_permit_and_access_is_checked_per_range(here, monkeypatch):
     study, rows = create_shared_study(here), build_large_table(9)
     study.release(rows)
     for _ in range(2):
@@ -163,7 +163,7 @@ def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatc
     assert refusal(study.read).codes == ["asset_not_shared"]
 
 
-def test_a_changed_file_is_not_parsed(here):
+def test_modified_shared_file_is_rejected(here):
     study = create_shared_study(here)
     study.release(1)
     study.release(2)
@@ -174,7 +174,7 @@ def test_a_changed_file_is_not_parsed(here):
     assert "is sending 100,000 bytes" in str(refusal(study.read))
 
 
-def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
+def test_node_retains_two_versions_and_deletes_invalidated_ones(here):
     study = create_shared_study(here)
     versions = [study.release(number) for number in range(1, 5)]
     assert study.list_shared_generations() == ["3", "4"]
@@ -184,7 +184,7 @@ def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
     assert study.read().equals(build_marked_table(3))
 
 
-def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(here, monkeypatch):
+def test_step_requests_new_permit_when_permitted_version_is_superseded(here, monkeypatch):
     study = create_shared_study(here)
     study.release(1)
     listed, calls = share_client.list_partner_files, []
@@ -199,7 +199,7 @@ def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(her
     assert study.institute.reader().get_lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
 
 
-def test_a_transfer_outlasts_its_permit(here, monkeypatch):
+def test_transfer_renews_permit_that_expires_midway(here, monkeypatch):
     study, rows, clock = create_shared_study(here), build_large_table(7), ShiftedClock(monkeypatch)
     study.release(rows)
     after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
@@ -207,7 +207,7 @@ def test_a_transfer_outlasts_its_permit(here, monkeypatch):
     assert len({body.permit for body in given(study)}) == 2
 
 
-def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(here, monkeypatch, caplog):
+def test_transfer_resumes_after_writer_restart_and_logs_progress(here, monkeypatch, caplog):
     study, rows = create_shared_study(here), build_large_table(9)
     study.release(rows)
     monkeypatch.setattr(fetching, "PROGRESS_EVERY_S", 0.0)
@@ -217,7 +217,7 @@ def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(her
     assert f"Fetching {RELEASED}: 4 of 9 MB" in caplog.text
 
 
-def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, monkeypatch):
+def test_offline_writer_and_broken_transfer_raise_retryable_errors(here, monkeypatch):
     study = create_shared_study(here)
     study.release(build_large_table(9))
     with monkeypatch.context() as patch:
@@ -237,7 +237,7 @@ def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, mo
 
 
 @pytest.mark.parametrize("store", ["data", "data/own.duckdb", "saved"])
-def test_a_full_quota_leaves_the_version_before(here, store):
+def test_exceeding_quota_preserves_previous_version(here, store):
     study = create_shared_study(here, shares_bytes_max=3_000_000)
     saved, options = [], {"store": study.north.home / store}
     if store == "saved":
@@ -253,7 +253,7 @@ def test_a_full_quota_leaves_the_version_before(here, store):
     assert study.read().equals(build_large_table(2.5))
 
 
-def test_each_store_gives_the_permitted_table(here):
+def test_csv_and_duckdb_stores_share_only_permitted_rows(here):
     study = create_shared_study(
         here,
         rules=build_asset_rule(
@@ -266,13 +266,13 @@ def test_each_store_gives_the_permitted_table(here):
         assert study.read().to_dict("list") == {"name": [MARKER, "Cy"], "days": [5, 8]}
 
 
-def test_a_large_table_of_duckdb_travels(here):
+def test_large_duckdb_table_transfers_intact(here):
     study, rows = create_shared_study(here), build_large_table(70)
     study.release(rows, store=study.north.home / "data/own.duckdb")
     assert study.read().equals(rows)
 
 
-def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
+def test_appended_version_is_not_shared_and_fix_is_logged(here, caplog):
     study, saved = create_shared_study(here), []
     asset = comity.Asset("released", load=lambda: pd.concat(saved, ignore_index=True), save=saved.append)
     study.release(1, asset)
@@ -287,7 +287,7 @@ def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
     assert refusal(study.read).codes == ["shared_file_missing"]
 
 
-def test_many_partitions_come_in_few_requests(here, monkeypatch):
+def test_many_partitions_are_fetched_in_few_requests(here, monkeypatch):
     study, keys = create_shared_study(here), [f"p{number:02}" for number in range(40)]
     outputs = [comity.Asset("released", partition=key) for key in keys]
     with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
@@ -304,7 +304,7 @@ def test_many_partitions_come_in_few_requests(here, monkeypatch):
     assert len(study.institute.bridge.list_partner_assets()) == 40
 
 
-def test_a_preview_is_not_shared(here):
+def test_preview_version_is_not_shared(here):
     study = create_shared_study(here)
     study.release(1)
     study.north.comity("preview", "start", "pr-1", "--class", "data-steward")
@@ -313,7 +313,7 @@ def test_a_preview_is_not_shared(here):
     assert study.read().equals(build_marked_table(1))
 
 
-def test_a_release_and_its_approval_decide(here, caplog):
+def test_fetch_is_refused_until_release_is_approved(here, caplog):
     release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
     study = create_shared_study(here, UNSEALED_POLICY + release)
     assert "requires approval from an officer" in study.north.run_for_output("share")
@@ -328,7 +328,7 @@ def test_a_release_and_its_approval_decide(here, caplog):
 
 
 @pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
-def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
+def test_result_becomes_readable_after_approval_without_sensor(here, text):
     study = create_shared_study(here, text + EACH_VERSION)
     back_up_node(study.north)
     officer = study.create_release_officer()
@@ -350,7 +350,7 @@ def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
     wait_until_truthy(lambda: study.list_shared_generations() == ["3", "4"])
 
 
-def test_no_retry_is_advised_while_the_only_newer_result_waits(here):
+def test_missing_file_is_not_retryable_while_newer_result_awaits_approval(here):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     study.create_release_officer()("approve", "released", "--yes")
@@ -364,7 +364,7 @@ def test_no_retry_is_advised_while_the_only_newer_result_waits(here):
     assert "--coalition study" in study.north.run_for_output("share")
 
 
-def test_the_first_version_after_each_version_has_ended_is_read(here):
+def test_next_version_is_readable_after_per_version_approval_is_disabled(here):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     study.create_release_officer()("approve", "released", "--yes")
@@ -376,7 +376,7 @@ def test_the_first_version_after_each_version_has_ended_is_read(here):
     assert study.read().equals(build_marked_table(3))
 
 
-def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here, monkeypatch):
+def test_attested_version_does_not_reference_unsigned_shared_file(here, monkeypatch):
     study, sign = create_shared_study(here), materializations.iter_permitted_partitions
 
     def attested(*arguments):
@@ -391,7 +391,7 @@ def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here,
     assert study.list_shared_generations() == []
 
 
-def test_a_sealed_version_stays_sealed_in_the_node(here):
+def test_sealed_version_stays_encrypted_in_node_storage(here):
     study = create_shared_study(here)
     study.release(1)
     back_up_node(study.north)
@@ -404,7 +404,7 @@ def test_a_sealed_version_stays_sealed_in_the_node(here):
     assert study.read().equals(build_marked_table(2))
 
 
-def test_a_withdrawal_deletes_the_files(here):
+def test_withdrawal_deletes_shared_files(here):
     obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
     study = create_shared_study(
         here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
@@ -428,7 +428,7 @@ def test_a_withdrawal_deletes_the_files(here):
     assert list(study.read().name) == ["Cy"]
 
 
-def test_a_restored_share_waits_for_the_confirmation(here):
+def test_restored_share_is_blocked_until_restore_is_confirmed(here):
     study = create_shared_study(here)
     study.release(1)
     restore_node(here, study.north, back_up_node(study.north))
@@ -455,7 +455,7 @@ def test_a_restored_share_waits_for_the_confirmation(here):
     assert study.read().equals(build_marked_table(2))
 
 
-def test_each_coalition_has_its_own_share_and_a_stop_holds_in_all(here):
+def test_shares_are_per_coalition_and_stop_applies_to_all(here):
     study, south = create_shared_study(here), here.member(SOUTH)
     here.create_coalition("home", [study.north], UNSEALED_POLICY)
     here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
@@ -472,7 +472,7 @@ def test_each_coalition_has_its_own_share_and_a_stop_holds_in_all(here):
     assert study.list_shared_generations() == []
 
 
-def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
+def test_workers_write_and_read_only_within_token_scope(here, monkeypatch):
     study, rows = (
         create_shared_study(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"),
         build_large_table(5),
@@ -496,7 +496,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
         share_client.fetch_file_range(step._lifecycle.client, FetchRangeRequest(intent, [version]))
 
 
-def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):
+def test_shared_asset_requires_entry_under_closed_policy(here):
     study = create_shared_study(
         here, 'closed = ["outgoing"]\n' + build_policy_toml({"*/**": "internal"}), shares=False
     )

@@ -52,7 +52,7 @@ def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None)
 
 
 @pytest.mark.quick
-def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
+def test_table_from_any_io_manager_is_read_without_io_manager(here, tmp_path):
     study = create_shared_study(here, CLOSED)
     managers = [
         dg.FilesystemIOManager(base_dir=str(tmp_path / "pickles")),
@@ -79,7 +79,7 @@ def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
     ],
     ids=["index", "polars", "lazy", "arrow"],
 )
-def test_each_kind_of_table_travels(here, value, tmp_path):
+def test_each_table_type_transfers_intact(here, value, tmp_path):
     study, is_polars = create_shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
     kind = (
         pytest.importorskip("dagster_polars").PolarsParquetIOManager if is_polars else dg.FilesystemIOManager
@@ -91,7 +91,7 @@ def test_each_kind_of_table_travels(here, value, tmp_path):
     assert read(study).to_dict("list") == build_marked_table().to_dict("list")
 
 
-def test_columns_that_a_database_keeps_empty_do_not_travel(here, tmp_path):
+def test_withheld_columns_left_empty_in_database_are_not_shared(here, tmp_path):
     study = create_shared_study(here)
     resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
     assert run(
@@ -106,7 +106,7 @@ def test_columns_that_a_database_keeps_empty_do_not_travel(here, tmp_path):
     assert read(study).to_dict("list") == {"days": [2, 0, 8]}
 
 
-def test_a_value_that_is_no_table_is_made_and_the_log_says_what_to_do(here):
+def test_non_table_value_materializes_but_is_reported_as_not_shared(here):
     study = create_shared_study(here)
     result = run(study.north, dg.asset(name="released")(lambda: {"model": 1}))
     (cause,) = get_materialization_metadata(result)["released"]["comity/not_copied"]
@@ -114,7 +114,7 @@ def test_a_value_that_is_no_table_is_made_and_the_log_says_what_to_do(here):
     assert read(study)[1]["comity/causes"][0]["code"] == "shared_file_missing"
 
 
-def test_one_table_for_several_partitions_is_split_and_the_sensor_sees_each(here, tmp_path):
+def test_multi_partition_table_is_split_and_sensor_sees_each_partition(here, tmp_path):
     study = create_shared_study(here)
     rows = build_marked_table().astype({"days": str})
 
@@ -142,7 +142,7 @@ def test_one_table_for_several_partitions_is_split_and_the_sensor_sees_each(here
     ]
 
 
-def test_an_exchange_comes_first_and_a_share_fills_its_gaps(here, tmp_path):
+def test_reader_prefers_exchange_and_falls_back_to_share(here, tmp_path):
     study, exchange = create_shared_study(here), str(tmp_path / "exchange")
     reading = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)}
     for number, publish in enumerate(([], ["released"])):
@@ -154,7 +154,7 @@ def test_an_exchange_comes_first_and_a_share_fills_its_gaps(here, tmp_path):
     assert len(study.north.list_records("study", "share_release")) == 1
 
 
-def test_definitions_load_after_a_stop_and_while_either_node_is_down(here, tmp_path):
+def test_definitions_load_after_share_stops_and_while_nodes_are_down(here, tmp_path):
     study = create_shared_study(here)
     study.release()
     own = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}

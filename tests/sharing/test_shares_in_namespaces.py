@@ -117,7 +117,7 @@ def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytes
     study.until_connected()
 
 
-def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node(monkeypatch):
+def test_transfer_via_enabled_relay_recovers_from_link_cut_and_node_kills(monkeypatch):
     with IsolatedNetwork() as network, run_process_studies() as here:
         study, rows = relayed_study(here, network), build_large_table(7)
         study.north.comity("share", "released", "--to", INSTITUTE)

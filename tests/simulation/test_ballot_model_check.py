@@ -133,7 +133,7 @@ def alike(stands: Stands) -> Stands:
     return min(tuple(sorted(stands)), tuple(sorted(map(swapped, stands))))
 
 
-def test_no_run_chooses_two_epochs() -> None:
+def test_no_reachable_state_chooses_two_epochs() -> None:
     states, fork = Walk(ballots=3).go()
     assert not fork, "\n".join(fork)
     assert states > 10_000, "the members hardly said anything"
@@ -161,7 +161,7 @@ def forgets_its_lock(
     ],
     ids=["lower ballots, and no liar", "no lock", "a quorum less by one"],
 )
-def test_a_weaker_rule_forks(weaker: Walk, steps: int) -> None:
+def test_weakened_ballot_rule_allows_fork(weaker: Walk, steps: int) -> None:
     """The shortest way to the fork is printed, so that a reader can follow it."""
     _, fork = weaker.go()
     print("\n".join(fork))  # noqa: T201  # pytest shows it with -s, or if the number of steps differs

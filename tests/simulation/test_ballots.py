@@ -82,7 +82,7 @@ def weather(seed: int) -> BallotSimulation:
     return town
 
 
-def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: bool) -> None:
+def test_epochs_never_fork_and_next_epoch_is_chosen_under_faults(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: each fault has to happen, too."""
     counts: Counter[str] = Counter()
     wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
@@ -94,7 +94,7 @@ def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: b
 
 
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
-def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None:
+def test_coalition_chooses_epoch_after_nodes_replace_their_keys(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
     choice = Random(seed)
     size = choice.choice((4, 5, 7))
@@ -118,7 +118,7 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
 @pytest.mark.quick
 @pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
-def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
+def test_coalition_chooses_epoch_after_clocks_ran_ahead(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
     choice = Random(seed)
     town = BallotSimulation(seed, world=build_ballot_world(choice.choice((4, 5, 7))), restores=False)
@@ -136,7 +136,7 @@ def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     town.check_epochs()
 
 
-def test_one_seed_gives_one_run() -> None:
+def test_simulation_is_deterministic_for_seed() -> None:
     traces = [weather(seed).trace for seed in (3, 3, 4)]
     assert traces[0] == traces[1] != traces[2]
 
@@ -213,7 +213,7 @@ def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         (planted_slow_disk, 0),
     ],
 )
-def test_planted_faults_are_found(
+def test_injected_bugs_are_detected(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""

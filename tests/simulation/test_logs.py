@@ -98,7 +98,7 @@ async def weather(seed: int) -> Counter[str]:
     return here.counts
 
 
-def test_only_a_node_that_lost_records_stops_and_only_two_histories_are_proved(*, thorough: bool) -> None:
+def test_only_nodes_that_lost_records_stop_and_only_real_forks_are_proved(*, thorough: bool) -> None:
     counts: Counter[str] = Counter()
     for seed in range(int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else SEEDS))):
         try:

@@ -64,7 +64,7 @@ def weather(seed: int) -> CrashSimulation:
     return town
 
 
-def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
+def test_crashed_nodes_recover_without_contradicting_themselves(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: every fault has to happen, too."""
     counts: Counter[str] = Counter()
     wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
@@ -73,7 +73,7 @@ def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
     assert all(counts[what] >= 2 for what in ("kill", "power", "disk", "full", "deaf")), counts
 
 
-def test_a_storm_is_the_same_every_time() -> None:
+def test_simulation_is_deterministic_for_seed() -> None:
     def trace(seed: int, seconds: float) -> str:
         town = told(seed)
         town.run(seconds)
@@ -123,7 +123,7 @@ def _kind(kept: Any) -> str:
     ("plant", "seed"),
     [(planted_no_margin, 8), (planted_vote_before_storing, 0), (planted_votes_forgotten, 0)],
 )
-def test_planted_faults_are_found(
+def test_injected_bugs_are_detected(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""

@@ -75,7 +75,7 @@ def test_safety_and_liveness(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_same_seed_same_run() -> None:
+def test_simulation_is_deterministic_for_seed() -> None:
     traces = set()
     for _ in range(2):
         simulation, _ = build(7)
@@ -88,7 +88,7 @@ def test_same_seed_same_run() -> None:
 
 
 @pytest.mark.slow
-def test_deferral_goes_on_after_the_approval() -> None:
+def test_deferred_intent_is_permitted_after_approval() -> None:
     for seed in range(4):
         world = MemoryCoalition()
         institute = world[INSTITUTE]
@@ -111,7 +111,7 @@ def test_deferral_goes_on_after_the_approval() -> None:
         simulation.check_safety()
 
 
-def test_no_quorum_is_held_and_goes_on_by_itself() -> None:
+def test_intent_without_quorum_is_paused_and_resumes_automatically() -> None:
     world = MemoryCoalition()
     simulation = Simulation(world, 1)
     simulation.down = {BOARD: (0.0, START + 100.0), NORTH: (0.0, START + 100.0)}
@@ -165,7 +165,7 @@ def planted_deaf_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("plant", [planted_double_count, planted_generous_claim, planted_deaf_judgement])
 @pytest.mark.slow
-def test_planted_bugs_are_found(
+def test_injected_bugs_are_detected(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
@@ -178,7 +178,7 @@ def all_seeds() -> None:
         test_safety_and_liveness(seed)
 
 
-def test_modes_are_what_the_rules_say() -> None:
+def test_outcomes_match_policy_rules() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     assert world.decide(north.intent("plain/a")).standing == "permitted"

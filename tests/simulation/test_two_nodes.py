@@ -79,7 +79,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
         (SEVEN, 1, 2, True),
     ],
 )
-def test_a_member_with_two_nodes_counts_like_a_liar_against_one_decision_per_round(
+def test_member_with_two_nodes_counts_as_faulty_for_one_decision_per_round(
     members: tuple[str, ...], liars: int, doubled: int, *, breaks: bool, thorough: bool
 ) -> None:
     seeds = range(THOROUGH_SEEDS if thorough else SEEDS)
@@ -87,7 +87,7 @@ def test_a_member_with_two_nodes_counts_like_a_liar_against_one_decision_per_rou
 
 
 @pytest.mark.parametrize("has_second", [False, True])
-def test_a_second_node_votes_under_an_epoch_that_its_member_has_given_up(*, has_second: bool) -> None:
+def test_second_node_still_votes_under_epoch_its_member_abandoned(*, has_second: bool) -> None:
     """The north lies: it commits the next epoch, and asks under the old one. The board has heard of no commit."""
     world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
     if has_second:

@@ -90,7 +90,7 @@ def test_every_page_has_an_example_before_its_rules(page: str) -> None:
     assert len(read_example_text(page)) > 150
 
 
-def test_examples_are_read_as_they_are_meant() -> None:
+def test_example_notation_is_parsed_and_compared_correctly() -> None:
     text = """
     body  {a: one, b: 7, c: [x, y, ...], d: "p \\"q\\"", e: min(k=n, rows=5), f: [[1,2]], g: spiffe://m/p,
            h: <left out>, i: as voted, ...}
@@ -117,7 +117,7 @@ def test_examples_are_read_as_they_are_meant() -> None:
 
 
 @pytest.mark.slow
-def test_the_example_of_a_vote_is_what_was_voted() -> None:
+def test_vote_example_matches_real_vote() -> None:
     vote = released()["vote"]
     assert (
         find_difference(parse_example(read_example_text("decision"), "vote    {"), plain(vote.body)) is None
@@ -134,7 +134,7 @@ def test_the_example_of_a_vote_is_what_was_voted() -> None:
     assert find_difference(ask, real) is None
 
 
-def test_the_example_of_a_working_is_that_of_the_vote() -> None:
+def test_evaluation_trace_example_matches_real_trace() -> None:
     held, governances = read_bundle_without_roots(story().export_lineage_bundle().to_bytes())
     vote = released()["vote"]
     working = plain(evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).trace)
@@ -146,7 +146,7 @@ def test_the_example_of_a_working_is_that_of_the_vote() -> None:
     assert find_difference(example, working) is None
 
 
-def test_the_example_of_lineage_is_what_was_made() -> None:
+def test_lineage_example_matches_real_records() -> None:
     world = MemoryCoalition()
     institute = world[INSTITUTE]
     first = released_by(world, NORTH)
@@ -162,7 +162,7 @@ def test_the_example_of_lineage_is_what_was_made() -> None:
         )
 
 
-def test_the_example_of_delegation_is_judged_so() -> None:
+def test_delegation_example_evaluates_as_documented() -> None:
     """C1, C2 and T of credentials.md, made by the code; the finding is that of causes.md."""
     world = MemoryCoalition()
     institute = world[INSTITUTE]
@@ -196,7 +196,7 @@ def test_the_example_of_delegation_is_judged_so() -> None:
     assert f"`credential_bound({parameters})`" in said
 
 
-def test_the_example_of_a_proof_has_its_fields() -> None:
+def test_misbehavior_proof_example_matches_golden_record() -> None:
     record = build_sample_records()["misbehaviour"]
     text = read_example_text("accountability")
     header, body = parse_example(text, "header"), parse_example(text, "body")
@@ -211,7 +211,7 @@ def test_the_example_of_a_proof_has_its_fields() -> None:
     assert find_difference(body, real) is None
 
 
-def test_the_example_of_an_epoch_is_the_golden_one() -> None:
+def test_epoch_example_matches_golden_record() -> None:
     record = build_sample_records()["epoch"]
     text = read_example_text("epochs")
     header = plain(record.header)
@@ -233,12 +233,12 @@ def test_the_example_of_an_epoch_is_the_golden_one() -> None:
     )
 
 
-def test_the_example_of_a_policy_is_the_golden_one() -> None:
+def test_policy_example_matches_golden_record() -> None:
     body = plain(decode_body(build_sample_records()["policy"]))
     assert find_difference(parse_example(read_example_text("governance")), body) is None
 
 
-def test_the_example_of_a_life_is_told_by_the_vectors() -> None:
+def test_step_lifecycle_example_matches_golden_records() -> None:
     """Each record names those before it that the example says, and no other kind of the example."""
     told = build_sample_records()
     rows = re.findall(r"^    (\w+) +\S", read_example_text("execution"), re.MULTILINE)
@@ -262,7 +262,7 @@ def test_the_example_of_a_life_is_told_by_the_vectors() -> None:
     assert told["actuation"].header.outcome == "promoted"
 
 
-def test_the_example_of_a_kind_is_in_the_table() -> None:
+def test_record_kind_example_matches_kinds_table() -> None:
     text = read_example_text("kinds")
     kind, outcome = re.findall(r'`(?:kind|outcome): "(\w+)"`', text)
     row = KINDS[kind]
@@ -272,7 +272,7 @@ def test_the_example_of_a_kind_is_in_the_table() -> None:
     assert row.select_log("passed") == "execution"
 
 
-def test_the_example_of_names_is_what_it_says() -> None:
+def test_identifier_examples_have_documented_types() -> None:
     is_a = {
         "a member": MemberId,
         "one of its people": SpiffeId,
@@ -314,7 +314,7 @@ def policy_request(**changes: Any) -> PolicyRequest:
     return PolicyRequest(**{**fields, **changes})
 
 
-def test_the_example_of_a_policy_gives_the_outcome_of_the_page() -> None:
+def test_policy_example_evaluates_to_documented_outcome() -> None:
     text = (SPEC / "policy.md").read_text(encoding="utf-8").partition("### Example\n")[2]
     rules = compile_rules(text.partition("```\n")[2].partition("```")[0])
     table = dict(re.findall(r"^\| (mode|extent|obligations|needs|causes) \| (.+) \|$", text, re.MULTILINE))
@@ -360,7 +360,7 @@ def bytes_of(text: str) -> list[bytes]:
     return found
 
 
-def test_the_examples_of_answers_are_what_is_sent() -> None:
+def test_response_frame_examples_match_encoded_bytes() -> None:
     text = (
         (SPEC / "peer.md")
         .read_text(encoding="utf-8")
@@ -379,7 +379,7 @@ def test_the_examples_of_answers_are_what_is_sent() -> None:
         )
 
 
-def test_the_example_of_a_log_is_what_is_signed() -> None:
+def test_log_example_matches_signed_checkpoint() -> None:
     leaves, witness = [bytes([number]) * 32 for number in (1, 2, 3)], "south.example/node/n1"
     note = build_signed_checkpoint(3, compute_rfc_root(leaves)).note
     for block in (

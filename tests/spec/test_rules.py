@@ -34,7 +34,7 @@ def functions_of(path: str) -> frozenset[str]:
     )
 
 
-def test_every_rule_has_one_row() -> None:
+def test_every_must_sentence_has_exactly_one_entry() -> None:
     rows = {sentence: sum(says(rule, sentence) for rule in RULES) for sentence in BINDING}
     assert len(BINDING) > 90
     wrong = [
@@ -43,19 +43,19 @@ def test_every_rule_has_one_row() -> None:
     assert wrong == []
 
 
-def test_every_row_is_of_one_rule() -> None:
+def test_every_entry_matches_exactly_one_must_sentence() -> None:
     found = [(rule["page"], rule["says"], sum(says(rule, s) for s in BINDING)) for rule in RULES]
     assert [row for row in found if row[2] != 1] == []
 
 
-def test_rows_stand_in_the_order_of_the_pages() -> None:
+def test_entries_follow_specification_order() -> None:
     order = [next(i for i, s in enumerate(BINDING) if says(rule, s)) for rule in RULES]
     assert order == sorted(order)
 
 
 @pytest.mark.mostly_slow(175)
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: f"{rule['page']}: {rule['says'][:40]}")
-def test_the_tests_of_a_row_exist(rule: dict[str, Any]) -> None:
+def test_tests_listed_in_entry_exist(rule: dict[str, Any]) -> None:
     assert set(rule) == {"page", "section", "says", "shown_by"}
     named = rule["shown_by"]
     assert named
@@ -65,7 +65,7 @@ def test_the_tests_of_a_row_exist(rule: dict[str, Any]) -> None:
         assert name in functions_of(path), test
 
 
-def test_sentences_are_cut_as_they_are_meant() -> None:
+def test_sentence_splitter_handles_all_page_elements() -> None:
     """A page with every part that a page can have."""
     text = """\
 # Title
@@ -108,7 +108,7 @@ code MUST not count
 
 
 @pytest.mark.slow
-def test_no_word_of_the_pages_is_lost() -> None:
+def test_sentence_splitter_finds_every_must_keyword() -> None:
     """As many MUST as the pages have, but for those that say what the word means."""
     written = Counter({path.stem: path.read_text("utf-8").count("MUST") for path in list_spec_pages()})
     read = Counter(s.page for s in list_spec_sentences() for _ in range(s.text.count("MUST")))

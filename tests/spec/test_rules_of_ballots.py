@@ -25,19 +25,17 @@ THREE = (NORTH, SOUTH, INSTITUTE)
 
 
 @pytest.mark.parametrize(("ballot", "allowed"), [(4, False), (5, False), (6, True)])
-def test_a_member_prepares_once_in_a_ballot_and_never_in_an_earlier_one(
-    ballot: int, *, allowed: bool
-) -> None:
+def test_member_prepares_once_per_ballot_and_never_in_earlier_ballot(ballot: int, *, allowed: bool) -> None:
     assert may_prepare(MemberBallotState(5), BallotChoice(ballot, ONE), set()) == allowed
 
 
 @pytest.mark.parametrize("last", [4, 5, 6])
-def test_a_member_commits_in_no_ballot_below_its_last(last: int) -> None:
+def test_member_never_commits_below_its_latest_ballot(last: int) -> None:
     choice = BallotChoice(5, ONE)
     assert may_commit(MemberBallotState(last), choice, {choice}) == (last <= 5)
 
 
-def test_a_member_commits_what_a_quorum_has_prepared_and_once() -> None:
+def test_member_commits_once_and_only_what_quorum_prepared() -> None:
     choice = BallotChoice(5, ONE)
     assert not may_commit(MemberBallotState(5), choice, {BallotChoice(5, OTHER), BallotChoice(4, ONE)})
     assert not may_commit(MemberBallotState(5, choice), choice, {choice})
@@ -45,13 +43,13 @@ def test_a_member_commits_what_a_quorum_has_prepared_and_once() -> None:
 
 
 @pytest.mark.parametrize(("prepared", "allowed"), [(3, False), (4, False), (5, True), (6, True), (7, False)])
-def test_a_lock_is_left_for_what_a_quorum_has_prepared_since(prepared: int, *, allowed: bool) -> None:
+def test_lock_is_released_only_for_choice_quorum_prepared_later(prepared: int, *, allowed: bool) -> None:
     said = MemberBallotState(6, BallotChoice(4, ONE))
     assert may_prepare(said, BallotChoice(7, ONE), set())
     assert may_prepare(said, BallotChoice(7, OTHER), {BallotChoice(prepared, OTHER)}) == allowed
 
 
-def test_who_has_committed_the_next_epoch_votes_no_more() -> None:
+def test_member_stops_voting_after_committing_next_epoch() -> None:
     world = MemoryCoalition(ballots=True)
     epoch = build_next_epoch(world, START, signers=THREE, certificate="ballot")
     world.distribute_records(*sign_ballot_commits(world, epoch, (NORTH,)))
@@ -106,11 +104,11 @@ class Voice:
         return said
 
 
-def test_what_a_member_says_in_a_ballot_is_on_disk_first() -> None:
+def test_ballot_statement_is_persisted_before_sending() -> None:
     assert len(Voice().says()) == 1
 
 
-def test_a_restored_node_is_silent_until_it_has_read_what_all_others_hold() -> None:
+def test_restored_node_skips_ballots_until_synced_with_all_members() -> None:
     voice = Voice(restored_at=START)
     for other in sorted(voice.world.members.keys() - {NORTH}):
         assert not voice.says()

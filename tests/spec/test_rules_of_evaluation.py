@@ -68,14 +68,14 @@ def kinds_of(bundle: Bundle) -> list[SignedRecord]:
 
 
 @pytest.mark.parametrize("record", kinds_of(WHOLE), ids=lambda record: record.header.kind)
-def test_a_bundle_that_lacks_something_is_not_made(record: SignedRecord) -> None:
+def test_bundle_export_fails_when_record_is_missing(record: SignedRecord) -> None:
     """Nor one without the taxonomy or a policy of an epoch that a vote names."""
     with pytest.raises(VerificationError) as caught:
         export_bundle(WHOLE.targets, lacking(record))
     assert caught.value.reason == "record_missing"
 
 
-def test_a_requester_signs_one_ask_for_a_round() -> None:
+def test_requester_signs_one_vote_request_per_round() -> None:
     """Asked again and again: a t that lies ahead of its clock, as after a start, is not used twice either."""
     world = MemoryCoalition(FOUR_MEMBERS)
     north = world[NORTH]
@@ -98,7 +98,7 @@ def test_a_requester_signs_one_ask_for_a_round() -> None:
     assert len(set(rounds)) == len(rounds)
 
 
-def test_a_vote_that_nobody_could_read_is_not_cast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_voter_declines_when_vote_exceeds_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """The form's bounds are smaller than what the judgement says: the voter abstains, and stores nothing."""
     world = MemoryCoalition(FOUR_MEMBERS)
     tracked = world.decide(world[NORTH].intent("plain/a"))
@@ -111,7 +111,7 @@ def test_a_vote_that_nobody_could_read_is_not_cast(monkeypatch: pytest.MonkeyPat
     assert not any(isinstance(effect, StoreVote | SendVote) for effect in effects)
 
 
-def test_an_engine_that_cannot_judge_the_vectors_has_no_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_that_faults_on_conformance_vectors_gets_no_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without an id it names itself in no vote: a node does not begin."""
     monkeypatch.setattr(
         engine_module, "evaluate_vote_request", lambda _: EvaluationFault("policy_fault", "planted")
@@ -121,7 +121,7 @@ def test_an_engine_that_cannot_judge_the_vectors_has_no_id(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_sets_of_ids_are_read_in_any_order() -> None:
+def test_order_of_input_ids_does_not_affect_evaluation() -> None:
     """Inputs of an intent and of what is made: nobody depends on how a writer has sorted them."""
     world = MemoryCoalition(FOUR_MEMBERS)
     north = world[NORTH]
@@ -153,7 +153,7 @@ def _inputs_turned(intent: SignedRecord, author: Any) -> SignedRecord:
 
 
 @pytest.mark.slow
-def test_sets_of_governance_are_read_in_any_order() -> None:
+def test_order_of_governance_sets_does_not_affect_evaluation() -> None:
     """Classes of the taxonomy, observers, publishers, and what a credential grants, turned round."""
     policy, taxonomy = build_policy_body(observers=(NORTH, SOUTH)), build_taxonomy_body()
     turned_policy = build_policy_body(observers=(SOUTH, NORTH), purposes=tuple(reversed(policy.purposes)))
@@ -202,7 +202,7 @@ def test_sets_of_governance_are_read_in_any_order() -> None:
         ("scope", bytes(32)),
     ],
 )
-def test_a_vote_is_judged_again_in_every_field(field: str, value: Any) -> None:
+def test_reevaluation_detects_change_in_any_vote_field(field: str, value: Any) -> None:
     """Whatever one field says otherwise than the rules give is found, and nothing else is blamed."""
     held, governances = read_bundle_without_roots(WHOLE.to_bytes())
     vote = next(record for record in held.values() if record.header.kind == "vote")

@@ -66,7 +66,7 @@ def refusal_to_sign(home: NodeDirectory, draft: Path) -> str:
 
 
 @pytest.mark.slow
-def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
+def test_member_refuses_to_sign_two_successors_of_one_epoch(place: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
     homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
@@ -89,7 +89,7 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None:
+def test_draft_author_refuses_to_sign_another_members_draft(place: Path) -> None:
     """It may draft anew itself."""
     homes = create_coalition(place, (NORTH, SOUTH))
     theirs = admitted(place, homes[SOUTH].path, INSTITUTE)
@@ -119,7 +119,7 @@ def in_the_name_of(
 
 
 @pytest.mark.slow
-def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
+def test_draft_received_in_file_is_not_treated_as_own_draft(place: Path) -> None:
     """Both name their signer as author, and are signed with its key, elsewhere. It signs the first, and no second."""
     homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
@@ -132,7 +132,7 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
     assert "only one draft of each epoch" in admitted(place, north.path, "board.example", status=2)
 
 
-def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None:
+def test_author_can_replace_own_draft_after_signing_it_again(place: Path) -> None:
     """What it drafted before it signs no more."""
     north = create_coalition(place, (NORTH, SOUTH))[NORTH]
     first = admitted(place, north.path, INSTITUTE)
@@ -144,7 +144,7 @@ def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("command", ["sign", "admit", "publish"])
-def test_the_note_is_on_disk_before_a_signature_leaves(
+def test_signed_successor_is_persisted_before_signature_is_written(
     place: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     """And where it cannot be kept, none does."""
@@ -177,7 +177,7 @@ def test_the_note_is_on_disk_before_a_signature_leaves(
     assert written == [out]
 
 
-def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> None:
+def test_draft_without_author_signature_is_rejected(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     north, south = homes[NORTH], homes[SOUTH]
     forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
@@ -187,7 +187,9 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
 
 
 @pytest.mark.slow
-def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signed_successors_file_is_written_under_exclusive_lock(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     north = create_coalition(place, (NORTH, SOUTH))[NORTH]
     file = read_coalition_file(admitted(place, north.path, INSTITUTE))
     free: list[bool] = []
@@ -208,7 +210,7 @@ def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) -> None:
+def test_conflicting_successor_is_rejected_after_first_is_adopted(order: tuple[int, int]) -> None:
     """All signed both, which none may. A reader that has one never has the other, in whichever order they come."""
     world = MemoryCoalition((NORTH, SOUTH))
     both = [build_next_epoch(world, START + number) for number in (0, 1)]
@@ -222,7 +224,7 @@ def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) 
     assert not holdings.has_epoch(other.id)
 
 
-def test_no_certificate_has_one_key_for_records_and_connections(place: Path) -> None:
+def test_certificate_rejects_same_key_for_signing_and_transport(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     card = read_node_card(homes[NORTH])
     assert card.transport_key != card.node_key.value
@@ -234,7 +236,7 @@ def test_no_certificate_has_one_key_for_records_and_connections(place: Path) -> 
         sign_node_certificate(author, one, START, days=1, number=9)
 
 
-def test_what_is_installed_is_measured_when_definitions_are_loaded(
+def test_installed_packages_are_measured_when_definitions_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a process that has loaded nothing yet.
@@ -248,7 +250,9 @@ def test_what_is_installed_is_measured_when_definitions_are_loaded(
     assert measurement.measure_distributions(sys.path).count == at_a_step + 1
 
 
-def test_a_process_measures_what_is_installed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installed_packages_are_measured_once_per_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Whatever is installed later, and however many code locations it loads: what it imported stays what it was."""
     (tmp_path / "definitions.py").write_text("a = 1\n")
     first = measure_context(measure_code(tmp_path))

@@ -58,7 +58,7 @@ def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
         ("stranger", [TOPIC], 10, False),
     ],
 )
-async def test_only_members_words_on_the_one_topic_are_taken(
+async def test_only_member_messages_on_gossip_topic_are_accepted(
     nursery: trio.Nursery,
     author: str,
     topics: list[str],
@@ -71,7 +71,7 @@ async def test_only_members_words_on_the_one_topic_are_taken(
 
 
 @pytest.mark.slow
-async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
+async def test_flooding_author_is_rate_limited_without_affecting_others(nursery: trio.Nursery) -> None:
     """It is the author that is counted, whoever forwards its words."""
     admission = await admission_of_north(nursery)
     flood = [admission.try_acquire_author_quota(message_of("south", [TOPIC], 10)) for _ in range(FLOOD)]
@@ -80,7 +80,7 @@ async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) 
     assert admission.try_acquire_author_quota(message_of("east", [TOPIC], 10))
 
 
-async def test_who_forwards_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
+async def test_flooding_forwarder_is_rate_limited_without_affecting_others(nursery: trio.Nursery) -> None:
     """What is not signed by its author is counted against the forwarder, and against nobody else."""
     admission = await admission_of_north(nursery)
     south, east = derive_peer_id(derive_public_key("south")), derive_peer_id(derive_public_key("east"))

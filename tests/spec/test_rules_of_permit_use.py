@@ -80,7 +80,7 @@ async def made(node: VirtualTimeNode, answer: StepResponse, start: str) -> Mater
 
 
 @pytest.mark.slow
-async def test_a_start_is_on_disk_before_work_begins(
+async def test_start_record_is_durable_before_work_begins(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever is told of a start has it in a durable transaction that has ended."""
@@ -105,7 +105,7 @@ async def test_a_start_is_on_disk_before_work_begins(
         assert bytes.fromhex(begun.start) in durably
 
 
-async def test_what_comes_during_the_work_stops_its_promotion(autojump_clock: object) -> None:
+async def test_revocation_during_work_blocks_commit(autojump_clock: object) -> None:
     async with north_of_four() as (world, north):
         answer = await permitted(north, world, "run-1")
         begun = await started(north, answer)
@@ -116,7 +116,7 @@ async def test_what_comes_during_the_work_stops_its_promotion(autojump_clock: ob
         assert caught.value.code == "adverse_held"
 
 
-async def test_of_runs_that_overlap_the_first_has_the_slot(autojump_clock: object) -> None:
+async def test_first_overlapping_run_to_commit_wins_version_slot(autojump_clock: object) -> None:
     """Both were permitted for one slot. The other is stopped before its start, and before its promotion."""
     async with north_of_four() as (world, north):
         first, second, third = [await permitted(north, world, f"run-{n}") for n in (1, 2, 3)]
@@ -143,7 +143,7 @@ def core_of(world: MemoryCoalition, name: str) -> CoalitionCore:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sender", ["", f"spiffe://{SOUTH}/node/n1", f"spiffe://{FOUR_MEMBERS[-1]}/node/n1"])
-def test_who_sent_a_request_changes_no_judgement(sender: str) -> None:
+def test_sender_of_vote_request_does_not_affect_vote(sender: str) -> None:
     """One ask, handed in by its author, by its voter's own organization, or by a third: the same vote, to the byte."""
     world = MemoryCoalition(FOUR_MEMBERS)
     tracked = world.decide(world[NORTH].intent("plain/a"))

@@ -79,7 +79,7 @@ def test_exactly_the_listed_characters_are_forbidden() -> None:
         ("context.hash", True),
     ],
 )
-def test_has_stands_only_behind_a_point(condition: str, allowed: bool) -> None:  # noqa: FBT001
+def test_has_keyword_is_allowed_only_after_dot(condition: str, allowed: bool) -> None:  # noqa: FBT001
     """Found before any parser that recurses sees the text; a string or another word is none."""
     text = f'@id("a") permit (principal, action, resource) when {{ {condition} }};'
     assert ("operator_unsupported" in codes_of(text)) is not allowed
@@ -100,7 +100,7 @@ def test_has_stands_only_behind_a_point(condition: str, allowed: bool) -> None: 
         ("column=inst", False),
     ],
 )
-def test_min_group_rows_has_rows_and_perhaps_a_column(parameters: str, sound: bool) -> None:  # noqa: FBT001
+def test_min_group_rows_requires_rows_and_accepts_optional_column(parameters: str, sound: bool) -> None:  # noqa: FBT001
     text = (
         '@id("a") @mode("restrict") @reason("r") '
         f'@obliges("min_group_rows({parameters})") '
@@ -109,7 +109,7 @@ def test_min_group_rows_has_rows_and_perhaps_a_column(parameters: str, sound: bo
     assert ("obligation_malformed" in {problem.code for problem in lint_rules(text)}) is not sound
 
 
-def test_rules_of_an_owner_are_looked_at_when_they_arrive() -> None:
+def test_owner_policy_rules_are_validated_on_arrival() -> None:
     """One rule that breaks a rule is enough; the record is not held, and counts for nothing."""
     world = MemoryCoalition((NORTH, SOUTH))
     sound = world[SOUTH].owner_policy(rules=PERMIT)
@@ -123,7 +123,7 @@ def test_rules_of_an_owner_are_looked_at_when_they_arrive() -> None:
     assert holdings.get(broken.id) is None
 
 
-def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
+def test_epoch_with_invalid_policy_has_no_governance() -> None:
     """The policy came before the epoch that names it, when it bound nobody and nobody looked at it."""
     world = MemoryCoalition((NORTH, SOUTH))
     north = world[NORTH]
@@ -188,7 +188,7 @@ RULE = '@id("a") permit (principal, action, resource) when { context.tier > 0 };
         ),
     ],
 )
-def test_an_engine_that_decides_nothing_or_fails_gives_a_fault(
+def test_cedar_error_or_missing_decision_yields_fault(
     answer: Answer, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Never an outcome: neither a refusal nor a permission rests on such an answer."""
@@ -198,12 +198,12 @@ def test_an_engine_that_decides_nothing_or_fails_gives_a_fault(
     assert evaluate_rules(rules, REQUEST) == PolicyFault(code)
 
 
-def test_an_engine_that_answers_fewer_requests_gives_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cedar_returning_too_few_results_yields_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     answer_with(monkeypatch, [])
     assert evaluate_rules(compile_rules(RULE), REQUEST) == PolicyFault("policy_no_decision")
 
 
-def test_all_of_it_is_evaluated_also_when_it_is_refused_already() -> None:
+def test_evaluation_reports_all_causes_even_after_refusal() -> None:
     """A refusal, a deferral and a restriction, on the class and on columns: every cause is told."""
     rules = compile_rules(
         """
@@ -224,5 +224,5 @@ def test_all_of_it_is_evaluated_also_when_it_is_refused_already() -> None:
     assert named == {"no": 1, "later": 1, "column": 1, "no_authority": 2, "extent_empty": 1}
 
 
-def test_the_stack_is_as_deep_as_the_page_wants() -> None:
+def test_stack_size_meets_specified_minimum() -> None:
     assert STACK_BYTES >= 2 << 20

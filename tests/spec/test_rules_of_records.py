@@ -49,7 +49,7 @@ def of_size(kind: str, size: int) -> SignedRecord:
 
 
 @pytest.mark.parametrize("kind", BOUNDS)
-def test_a_body_has_the_bound_of_its_kind(kind: str) -> None:
+def test_body_size_limit_is_enforced_per_record_kind(kind: str) -> None:
     """The largest is read; one byte more is not, whoever signed it."""
     largest = of_size(kind, BOUNDS[kind])
     assert isinstance(decode_body(largest), largest.kind.form)

@@ -129,7 +129,7 @@ def states(node, asset, coalition=""):
     return export.kind, {column.name: column.state for column in export.columns}
 
 
-def test_an_unlisted_column_stays_and_the_run_names_it_unless_somebody_has_decided(node, caplog):
+def test_unlisted_column_is_withheld_and_logged_if_undecided(node, caplog):
     with caplog.at_level(logging.WARNING):
         assert list(make(node, "wards", "people")) == ["id", "ward"]
     assert "not in its `keep` allowlist: email. To review them, run `comity policy review`" in caplog.text
@@ -147,7 +147,7 @@ def report_rows(node, folder, *options):
 
 
 @pytest.mark.slow
-def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
+def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
     make(node, "narrow", "people", lambda people: people[["id", "ward"]])
     make(node, "open", "people", lambda people: people[["id", "holder"]])
     assert "email" not in node.says("why", "narrow") + node.says("why", "open")
@@ -164,7 +164,7 @@ def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
     assert "ithheld" not in rows["narrow"]["text"]
 
 
-def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_path):
+def test_record_counts_unknown_withheld_columns_without_naming_them(node, tmp_path):
     make(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
     assert "without the columns email, holder and without 2 columns not named in any record" in node.says(
         "why", "wide"
@@ -180,7 +180,7 @@ def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_p
 
 
 @pytest.mark.slow
-def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
+def test_gdpr_processing_record_lists_exported_classes(node, tmp_path):
     for name in ("personal", "masked"):
         make(node, name, "staged")
     rows = report_rows(node, tmp_path / "report", "--template", "gdpr-30")
@@ -194,7 +194,7 @@ def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_table_of_withheld_columns_counts_no_request_that_stopped(node, tmp_path):
+def test_withheld_columns_report_excludes_refused_steps(node, tmp_path):
     make(node, "masked", "staged")
     refusal(node, "shipped/none", "people")
     report_rows(node, tmp_path / "report", "--template", "ai-act-10")
@@ -204,7 +204,7 @@ def test_a_table_of_withheld_columns_counts_no_request_that_stopped(node, tmp_pa
     assert "shipped/none" not in withheld
 
 
-def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
+def test_approver_sees_full_allowlist_or_that_step_can_add_columns(node):
     def written(asset, label="Data written"):
         facts = node.reader().get_intent(node.step(asset, "people").intent)["facts"]
         return str(next(fact["lines"] for fact in facts if fact["label"] == label))
@@ -216,7 +216,7 @@ def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
     assert "Comity does not store any columns" in written("shipped/none")
 
 
-def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
+def test_doctor_reports_undecided_exports_and_unread_personal_columns(node):
     make(node, "wards", "people")
     make(node, "old_export", "people")
     findings = json.loads(command("node", "doctor", "--home", node.home, "--json", status=None).output)[
@@ -231,7 +231,7 @@ def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
     assert "old_export" in unread["sentence"]
 
 
-def test_the_note_has_shapes_sources_and_classes_and_no_value(node):
+def test_export_profile_has_shapes_sources_and_classes_but_no_values(node):
     refusal(node, "shipped/noted", "staged")
     (export,) = (export for export in node.reader().list_exports().exports if export.asset.endswith("/noted"))
     columns = {column.name: column for column in export.columns}
@@ -241,22 +241,22 @@ def test_the_note_has_shapes_sources_and_classes_and_no_value(node):
     assert "orb" not in repr(export)
 
 
-def test_a_column_that_was_renamed_upstream_stops_the_step_and_the_review_learns_of_it(node):
+def test_personal_column_renamed_upstream_is_refused_and_flagged_for_review(node):
     assert "`login` inherits the class `personal` from north.example/" in refusal(node, "renamed", "staged")
     assert states(node, "renamed")[1]["login"] == "undecided"
 
 
-def test_a_copy_in_the_export_itself_stops_the_step(node):
+def test_personal_column_renamed_in_export_step_is_refused(node):
     text = refusal(node, "renamed", "people", lambda people: people.rename(columns={"holder": "login"}))
     assert '`keep_personal = ["login"]`' in text
 
 
-def test_a_kept_personal_column_that_the_table_lacks_is_no_error(node):
+def test_allowlisted_personal_column_may_be_absent(node):
     assert list(make(node, "renamed", "staged", lambda staged: staged[["id"]])) == ["id"]
     assert node.version("renamed")["columns_withheld"] == []
 
 
-def test_an_export_of_only_personal_columns_is_refused_with_the_lines(node):
+def test_export_of_only_personal_columns_is_refused_with_suggested_keys(node):
     assert "`mask`, `keep_personal`, or `plain`" in refusal(node, "only_personal", "people")
 
 
@@ -269,28 +269,28 @@ def test_an_export_of_only_personal_columns_is_refused_with_the_lines(node):
         ("plain", "Zorb0", []),
     ],
 )
-def test_a_line_holds_for_its_column_whatever_that_inherits(node, asset, value, classed):
+def test_entry_rule_applies_to_column_regardless_of_inherited_class(node, asset, value, classed):
     assert re.fullmatch(value, make(node, asset, "staged").login[0])
     assert classes(node, asset, "login") == classed
 
 
-def test_the_copy_of_a_masked_column_is_masked_too(node):
+def test_copy_of_masked_column_is_masked(node):
     stored = make(node, "copy_masked", "people", lambda people: people.rename(columns={"holder": "contact"}))
     assert set(stored.contact) == {"hidden"}
 
 
-def test_no_line_lifts_a_rule_with_a_condition(node):
+def test_entry_does_not_override_conditional_rule(node):
     assert list(make(node, "conditional", "people")) == ["id"]
 
 
-def test_any_column_leaves_a_pivot_but_no_personal_one_and_no_address_as_a_name(node):
+def test_wildcard_allowlist_blocks_personal_columns_and_emails_in_names(node):
     stored = make(node, "pivot", "staged")
     assert (list(stored), set(stored.login)) == (["id", "login", "ward"], {"hidden"})
     with pytest.raises(comity.WriteRefused, match="column names contain email addresses"):
         write(node, "pivot", pd.DataFrame({"login": ["a"], "ada@mail.example": [1]}))
 
 
-def test_harmless_exempts_single_values_and_is_not_published(node, tmp_path):
+def test_harmless_list_exempts_only_listed_values_without_publishing(node, tmp_path):
     remarks = pd.DataFrame({"id": [1, 2], "remark": ["ask Help@shop.example", "paid"]})
     with pytest.raises(comity.WriteRefused, match=r"`remark` contains 1 email address\."):
         write(node, "remarks", remarks)
@@ -310,7 +310,7 @@ def test_harmless_exempts_single_values_and_is_not_published(node, tmp_path):
         block.write("remarks", remarks.assign(remark=["help@shop.example", "ada@shop.example"]))
 
 
-def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatch):
+def test_email_in_last_batch_of_large_table_is_refused(node, monkeypatch):
     import pyarrow as pa
 
     from comity.steps.tables import batches
@@ -321,7 +321,7 @@ def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatc
         write(node, "remarks", table.to_reader(max_chunksize=100))
 
 
-def test_the_node_records_no_column_beyond_the_list(node):
+def test_node_rejects_materialization_with_column_outside_allowlist(node):
     answer = node.step([OutputSpec("wards")])
     (output,) = answer.outputs
     started = node.bridge.start_output(StartRequest(answer.intent, output.asset))
@@ -332,7 +332,7 @@ def test_the_node_records_no_column_beyond_the_list(node):
         node.bridge.record_materialization(form)
 
 
-def test_an_asset_that_seems_to_leave_needs_an_entry_of_its_own(node):
+def test_suspected_export_requires_its_own_policy_entry(node):
     assert "no policy entry says whether it is one. It has the columns id" in refusal(
         node, "new_export", "people"
     )
@@ -340,14 +340,14 @@ def test_an_asset_that_seems_to_leave_needs_an_entry_of_its_own(node):
     assert len(make(node, "old_export", "people")) == len(PEOPLE)
 
 
-def test_an_asset_with_personal_columns_that_nothing_reads_is_listed(node):
+def test_unread_asset_with_personal_columns_is_listed(node):
     make(node, "forgotten", "people")
     unread = node.reader().list_exports().unread
     assert unread[f"{NORTH}/forgotten"] == ["email", "holder"]
     assert f"{NORTH}/people" not in unread
 
 
-def test_a_block_that_writes_a_file_itself_is_warned_of(node, tmp_path, caplog):
+def test_step_that_writes_file_directly_logs_warning(node, tmp_path, caplog):
     with open_step(node, outputs=["wards"], store=node.home / "data") as block:
         PEOPLE.to_csv(tmp_path / "all.csv")
         block.write("wards", PEOPLE)
@@ -374,7 +374,7 @@ def shipping(node, source, sent, *, annotated=True, name="upload", **options):
 
 
 @pytest.mark.parametrize("annotated", [True, False])
-def test_a_step_may_ship_a_closed_export_unseen(node, annotated, tmp_path):
+def test_step_may_send_closed_export_without_returning_table(node, annotated, tmp_path):
     sent = []
     assert not shipping(node, "wards", sent, annotated=annotated)
     assert list(sent[0]) == ["id", "ward"]
@@ -386,7 +386,7 @@ def test_a_step_may_ship_a_closed_export_unseen(node, annotated, tmp_path):
 
 
 @pytest.mark.parametrize("source", ["internal_table", "pivot"])
-def test_a_step_that_ships_another_input_does_not_begin_and_gets_the_recipe(node, source, monkeypatch):
+def test_step_sending_non_closed_input_is_refused_before_start_with_fix(node, source, monkeypatch):
     monkeypatch.setitem(globals(), "PEOPLE", PEOPLE.assign(login="x"))
     sent = []
     text = shipping(node, source, sent, name=f"of_{source}")
@@ -394,7 +394,7 @@ def test_a_step_that_ships_another_input_does_not_begin_and_gets_the_recipe(node
     assert not sent
 
 
-def test_a_step_that_turns_out_to_return_nothing_gets_no_record(node):
+def test_unannotated_step_returning_none_gets_no_record(node):
     assert "The function ran" in shipping(node, "internal_table", [], annotated=False, name="late")
     with pytest.raises(NotFoundError):
         node.version("shipped/late")
@@ -412,7 +412,7 @@ class S3Files(dg.ConfigurableIOManager):
         raise FileNotFoundError
 
 
-def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_elsewhere(node, tmp_path):
+def test_undeclared_export_warns_if_its_external_write_has_no_reader(node, tmp_path):
     (tmp_path / "comity").mkdir()
     (tmp_path / "pyproject.toml").touch()
 
@@ -456,7 +456,7 @@ def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_el
     assert not warnings(build_policy_toml({"*/**": "internal"}))
 
 
-def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
+def test_export_reruns_after_receiver_removes_file(node):
     with dg.DagsterInstance.ephemeral() as instance:
         for _ in range(2):
             asset = dg.asset(name="taken", io_manager_key="bucket")(lambda: PEOPLE)
@@ -470,14 +470,14 @@ def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
             assert dg.materialize([asset], resources=resources, instance=instance).success
 
 
-def test_the_group_of_an_asset_is_a_sign(node):
+def test_asset_group_name_marks_asset_as_suspected_export(node):
     sent = []
     assert "but no policy entry" in shipping(node, "wards", sent, name="grouped", group_name="exports")
     assert not sent
 
 
 @pytest.mark.slow
-def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
+def test_open_export_warns_and_narrower_allowlist_outdates_its_version(caplog):
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition(
@@ -499,7 +499,7 @@ def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
 
 
 @pytest.mark.slow
-def test_no_export_begins_until_a_restore_is_confirmed():
+def test_exports_are_refused_until_restore_is_confirmed():
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition(
@@ -515,7 +515,7 @@ def test_no_export_begins_until_a_restore_is_confirmed():
 
 
 @pytest.mark.slow
-def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
+def test_wildcard_allowlist_without_classes_still_refuses_emails():
     with run_warehouse_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
         assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]
         with pytest.raises(comity.WriteRefused, match="`email` contains 60 email addresses"):
@@ -523,7 +523,7 @@ def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
 
 
 @pytest.mark.slow
-def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
+def test_suspected_export_matching_no_pattern_is_refused():
     with run_warehouse_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
         with pytest.raises(comity.StepRefused, match=r"to_partner looks like an export \(the word"):
             write(north, "to_partner", PEOPLE)
@@ -532,7 +532,7 @@ def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
 
 
 @pytest.mark.slow
-def test_audit_mode_notes_the_columns_and_withholds_nothing():
+def test_audit_mode_records_columns_and_withholds_nothing():
     with run_warehouse_clinic(closed({"out": "outgoing", "**": "internal"}), PERSONAL_RULE) as north:
         north.comity("audit-mode", "start", "*/**")
 
@@ -546,7 +546,7 @@ def test_audit_mode_notes_the_columns_and_withholds_nothing():
 
 
 @pytest.mark.slow
-def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, caplog):
+def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp_path, caplog):
     with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {
@@ -589,7 +589,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
 
 
 @pytest.mark.slow
-def test_the_review_with_partners_keeps_a_masked_column_in_the_export():
+def test_review_of_shared_policy_retains_masked_column_in_export():
     with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {"shared": keeping("id", more='mask = { email = "hidden" }'), "**": "internal"}
@@ -615,7 +615,7 @@ def test_the_review_with_partners_keeps_a_masked_column_in_the_export():
 
 
 @pytest.mark.slow
-def test_an_older_coalition_is_told_to_upgrade():
+def test_closed_policy_in_older_coalition_prompts_upgrade():
     with run_study_harness() as here:
         north = here.member(NORTH)
         with use_founding_edition(Edition.FIFTH):
@@ -638,7 +638,7 @@ MODELS = {
 
 
 @pytest.mark.slow
-def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_personal_ones(tmp_path, monkeypatch):
+def test_dbt_records_columns_in_audit_mode_and_refuses_all_personal_export(tmp_path, monkeypatch):
     dbt_locations.use_forked_dbt(monkeypatch)
     # A step in audit mode asks dbt for its version, as it does without Comity.
     monkeypatch.setattr(dbt_locations.resource, "check_output", subprocess.check_output, raising=False)

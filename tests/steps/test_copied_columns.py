@@ -116,7 +116,7 @@ def verified(member, asset, *coalition):
     command_line.run_comity("verify", "proof.bundle", "--roots", "roots.toml")
 
 
-def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
+def test_renamed_column_is_withheld_and_node_stores_no_values(north, caplog):
     step = export("out/a", run="renaming")
     assert (list(stored("out/a")), step.versions[0].columns_withheld) == (["days"], ("contact",))
     assert WORDS in caplog.text
@@ -128,14 +128,14 @@ def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
 
 
 @pytest.mark.usefixtures("north")
-def test_the_class_follows_the_copy_through_later_steps():
+def test_copy_retains_class_in_downstream_steps():
     export("own/cleaned", lambda table: table.assign(login=table.pop("email").str.upper()))
     assert list(stored("own/cleaned")) == ["days", "login"]
     assert run_copy_step("own/cleaned", "out/b").versions[0].columns_withheld == ("login",)
 
 
 @pytest.mark.usefixtures("north")
-def test_a_class_that_only_the_outputs_entry_gives_counts():
+def test_class_assigned_only_by_output_entry_applies_to_copy():
     run_source_step("own/raw", PEOPLE)
     assert export("out/wildcard", source="own/raw").versions[0].columns == ("days",)
     assert export("out/c", source="own/raw").versions[0].columns == ("contact", "days")
@@ -143,11 +143,11 @@ def test_a_class_that_only_the_outputs_entry_gives_counts():
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize(("name", "is_kept"), [("exempt", True), ("listed", True), ("other_class", False)])
-def test_only_a_column_that_the_policy_calls_plain_is_exempt(name, is_kept):
+def test_copy_is_exempt_only_if_policy_declares_it_plain(name, is_kept):
     assert ("contact" in export(f"out/{name}").versions[0].columns) == is_kept
 
 
-def test_a_declared_source_and_an_aggregate_need_one_intent(north, caplog):
+def test_declared_source_and_aggregate_need_no_second_intent(north, caplog):
     export(comity.Asset("own/declared", sources={"contact": ["email"]}), run="once")
     export(
         "out/counts",
@@ -160,7 +160,7 @@ def test_a_declared_source_and_an_aggregate_need_one_intent(north, caplog):
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("asset", ["out/daily", "own/by_name"])
-def test_an_empty_table_has_the_copies_of_the_run_before(asset):
+def test_empty_table_reuses_copies_detected_in_previous_run(asset):
     columns = export(asset).versions[0].columns
     assert export(asset, lambda table: renamed(table[:0])).versions[0].columns == columns
     assert "contact" in export(asset, lambda table: table.assign(contact="desk")).versions[0].columns
@@ -170,7 +170,7 @@ def test_an_empty_table_has_the_copies_of_the_run_before(asset):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
-def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
+def test_existing_copy_in_lake_fails_empty_append_and_pruning(north, name, columns):
     asset = in_lake(name, columns=columns)
     run_source_step(asset, renamed(PEOPLE))
     for rows in (40, 0):
@@ -182,7 +182,7 @@ def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north,
 
 
 @pytest.mark.usefixtures("north")
-def test_a_day_with_one_short_value_or_none_keeps_its_copy():
+def test_known_copy_stays_withheld_with_single_short_or_null_value():
     export("out/small")
     for value in ("ada", None):
         run_source_step("patients", pd.DataFrame({"email": pd.array([value], "string"), "days": [1]}))
@@ -191,7 +191,7 @@ def test_a_day_with_one_short_value_or_none_keeps_its_copy():
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("columns", [None, ["days"]])
-def test_a_copy_in_an_index_without_a_name_is_refused(columns):
+def test_copy_in_unnamed_index_is_refused(columns):
     saved = []
     asset = comity.Asset("out/indexed", columns=columns, load=lambda: saved[-1], save=saved.append)
     with pytest.raises(comity.StepRefused, match="index contains the values of `email`"):
@@ -200,7 +200,7 @@ def test_a_copy_in_an_index_without_a_name_is_refused(columns):
 
 
 @pytest.mark.quick
-def test_a_second_permit_with_a_lower_threshold_is_wider():
+def test_second_permit_with_lower_threshold_counts_as_wider():
     def permit(least):
         terms = [CodedReason("min_count", {"column": "n", "at_least": least})]
         return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
@@ -208,7 +208,7 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
     assert [_is_less_restrictive(permit(least), permit(5)) for least in (5, 2)] == [False, True]
 
 
-def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
+def test_why_warns_column_may_have_been_renamed_before_classification(north):
     run_source_step("own/raw", renamed(PEOPLE))
     run_copy_step("own/raw", "out/wildcard")
     assert "may still be present under another name" in north.run_for_output("why", "out/wildcard.email")
@@ -217,13 +217,13 @@ def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
 
 
 @pytest.mark.quick
-def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, caplog):
+def test_listed_copy_that_bypasses_mask_logs_warning(north, caplog):
     export("own/listed")
     assert "with no column named email to mask" in north.run_for_output("why", "own/listed")
     assert "is NOT masked" in caplog.text
 
 
-def test_a_copy_is_replaced_like_its_source(north):
+def test_copy_is_masked_or_pseudonymized_like_its_source(north):
     for change in (renamed, with_copy):
         export("own/by_name", change)
         assert set(stored("own/by_name").contact) == {"hidden"}
@@ -239,7 +239,7 @@ def test_a_copy_is_replaced_like_its_source(north):
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("columns", [None, ["remark"]])
-def test_addresses_among_remarks_are_refused_each_time_and_keep_their_class_at_home(columns):
+def test_partial_copy_is_refused_in_export_and_classified_internally(columns):
     def remarks(table):
         return pd.DataFrame({"remark": [table.email[3], *(f"note {n}" for n in range(30))], "days": 1})
 
@@ -253,7 +253,7 @@ def test_addresses_among_remarks_are_refused_each_time_and_keep_their_class_at_h
 
 
 @pytest.mark.usefixtures("north")
-def test_each_output_and_place_of_a_block_is_compared():
+def test_copies_are_detected_in_every_output_and_store_of_step():
     saved = []
     outputs = [
         "out/first",
@@ -272,7 +272,7 @@ def test_each_output_and_place_of_a_block_is_compared():
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("rows_max", [9, 99])
-def test_a_table_that_the_block_has_written_with_a_copy_gets_no_record(rows_max, monkeypatch):
+def test_directly_written_table_containing_copy_is_refused(rows_max, monkeypatch):
     monkeypatch.setattr("comity.steps.tables.column_values.ENGINE_ROWS", rows_max)
     with duckdb.connect("engine.duckdb") as engine:
         asset = comity.Asset("out/table", table=comity.Table("rows", engine), writes_itself=True)
@@ -284,13 +284,13 @@ def test_a_table_that_the_block_has_written_with_a_copy_gets_no_record(rows_max,
     assert WORDS in str(refusal.value)
 
 
-def test_the_record_names_the_version_that_was_read_although_a_newer_one_has_come(north):
+def test_record_references_input_version_read_despite_newer_version(north):
     read = north.get_latest_version("patients")["actuation"]
     export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and renamed(table))
     assert north.get_latest_version("out/late")["inputs"] == [read]
 
 
-def test_why_has_the_last_intent_of_a_second(north):
+def test_why_includes_latest_of_intents_submitted_in_same_second(north):
     for _ in range(8):
         step = export("out/often")
         newest = north.bridge.submit_step(north.build_step_request("out/often", "patients")).intent
@@ -299,7 +299,7 @@ def test_why_has_the_last_intent_of_a_second(north):
 
 
 @pytest.mark.quick
-def test_only_the_same_work_can_follow_an_intent(north):
+def test_follow_up_intent_must_have_same_run_and_outputs(north):
     form = north.build_step_request("out/mine", "patients")
     first = north.bridge.submit_step(form).intent
     for other in (
@@ -310,7 +310,7 @@ def test_only_the_same_work_can_follow_an_intent(north):
             north.bridge.submit_step(replace(other, follows=first))
 
 
-def test_a_rerun_continues_the_deferred_second_intent(north):
+def test_rerun_resumes_deferred_second_intent(north):
     approve, works, errors = create_approver(north, "home"), [], []
     for _ in range(3):
         with pytest.raises(comity.StepDeferred) as deferral:
@@ -327,7 +327,7 @@ def test_a_rerun_continues_the_deferred_second_intent(north):
 
 
 @pytest.mark.quick
-def test_a_command_is_compared_with_its_input_file(north):
+def test_exec_output_is_checked_for_copies_from_input_file(north):
     Path("copy.sh").write_text('sed 1s/email/contact/ "$COMITY_INPUT_A" > "$COMITY_OUTPUT_B"')
     Path("rows.txt").write_text(PEOPLE.to_csv(index=False))
     table = '[{}]\nasset = "{}"\nfile = "{}.csv"\n'.format
@@ -357,7 +357,7 @@ def materialized(manager, *assets):
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
+def test_copies_are_withheld_in_dagster_assets_graphs_and_multi_assets(north, is_own):
     schema = dg.TableSchema.from_name_type_dict({"contact": "string", "days": "int"})
 
     @dg.asset(key=["out", "declared"], metadata={"dagster/column_schema": schema})
@@ -386,7 +386,7 @@ def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
     verified(north, "out/child")
 
 
-def test_a_class_is_masked_in_an_output_without_declared_columns(north):
+def test_class_is_masked_in_output_without_declared_columns(north):
     export("own/open", lambda table: table.assign(contact=table.email, email_x="other"))
     assert set(stored("own/open").drop(columns="days").to_numpy().flat) == {"not shown"}
     for column in ("contact", "email_x", "days"):
@@ -398,7 +398,7 @@ def test_a_class_is_masked_in_an_output_without_declared_columns(north):
 
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("is_own", [True, False])
-def test_pseudonyms_by_class_are_not_hashed_again(is_own):
+def test_pseudonymized_class_is_not_hashed_again_downstream(is_own):
     @dg.asset(key_prefix="own")
     def hashed(patients: pd.DataFrame) -> pd.DataFrame:
         return patients
@@ -415,7 +415,7 @@ def test_pseudonyms_by_class_are_not_hashed_again(is_own):
 
 
 @pytest.mark.quick
-def test_a_class_is_masked_in_a_lake(north):
+def test_class_is_masked_in_lake_table(north):
     for _ in range(2):
         export(in_lake("own/open_lake"))
     assert set(pd.read_parquet("lake").contact) == {"not shown"}
@@ -424,7 +424,7 @@ def test_a_class_is_masked_in_a_lake(north):
 
 @pytest.mark.quick
 @pytest.mark.usefixtures("north")
-def test_a_class_is_masked_in_a_query():
+def test_class_is_masked_in_sql_query():
     with duckdb.connect("engine.duckdb") as engine:
         engine.from_df(PEOPLE).create("people")
         asset = comity.Asset("own/open_sql", table=comity.Table("masked", engine))
@@ -456,7 +456,7 @@ def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
 
 
 @pytest.mark.quick
-def test_small_groups_over_two_columns_are_named(north):
+def test_withheld_small_groups_over_two_columns_are_reported(north):
     export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
     assert len(stored("own/pairs")) == 36
     assert "fewer than 3 rows, grouped by days and sex" in north.run_for_output("why", "own/pairs")
@@ -464,7 +464,7 @@ def test_small_groups_over_two_columns_are_named(north):
 
 
 @pytest.mark.quick
-def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
+def test_copy_in_directly_written_file_inherits_class(north):
     @dg.asset(key=["own", "placed"], metadata={"comity/data": "placed.parquet"})
     def placed(patients: pd.DataFrame) -> None:
         renamed(patients).to_parquet("placed.parquet")
@@ -473,7 +473,7 @@ def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
     assert "class identifier" in north.run_for_output("why", "own/placed.contact")
 
 
-def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, monkeypatch):
+def test_sealed_output_with_filter_list_gets_keys_for_second_intent(tmp_path, monkeypatch):
     rules = NO_NAMES + build_asset_rule(
         "out/sealed", MASKED.format("without_listed(column=days, list=own/list)")
     )
@@ -495,7 +495,7 @@ def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, mon
 
 
 @pytest.mark.quick
-def test_audit_mode_names_unclassed_columns_by_their_values(north):
+def test_audit_mode_flags_unclassified_columns_by_their_values(north):
     @dg.asset(key=["own", "audit", "dagster"])
     def audited(patients: pd.DataFrame) -> pd.DataFrame:
         return patients.assign(line="+49 30 1234567")
@@ -514,7 +514,7 @@ def test_audit_mode_names_unclassed_columns_by_their_values(north):
 
 
 @pytest.mark.parametrize("edition", [Edition.FOURTH, Edition.FIFTH])
-def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
+def test_cross_coalition_copy_is_withheld_but_only_warns_before_fifth_edition(
     edition, tmp_path, monkeypatch, caplog
 ):
     with run_study_harness() as here:
@@ -536,7 +536,7 @@ def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
 
 
 @pytest.mark.usefixtures("north")
-def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_earlier_step():
+def test_known_copy_survives_fillna_and_mask_applies_to_upstream_copy():
     export("own/twice", with_copy)
     run_copy_step("own/twice", "own/by_name")
     assert set(stored("own/by_name").contact) == {"hidden"}
@@ -550,7 +550,7 @@ def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_ea
 @pytest.mark.parametrize(
     ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
 )
-def test_pruning_finds_a_copy_that_a_later_policy_withholds(rule, sources, tmp_path, monkeypatch):
+def test_pruning_detects_copy_withheld_by_later_policy(rule, sources, tmp_path, monkeypatch):
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], build_policy_toml(ENTRIES), NO_NAMES)

@@ -71,7 +71,7 @@ def north(members, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(north, caplog):
+def test_unpublished_edit_blocks_only_steps_it_would_restrict(north, caplog):
     run_source_step("patients", code_root=".")
     assert not caplog.text
     edit(line='drop = ["days"]')
@@ -96,7 +96,7 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     assert "is out of date" in caplog.text
 
 
-def test_a_new_class_of_an_input_stops_the_step_that_would_drop_it(north):
+def test_unpublished_input_class_blocks_step_that_would_drop_column(north):
     north.make("patients")
     edit("patients", 'column_classes = { personal = ["name"] }')
     assert (
@@ -107,7 +107,7 @@ def test_a_new_class_of_an_input_stops_the_step_that_would_drop_it(north):
 
 
 @pytest.mark.parametrize(("line", "outcome"), [("", "ungoverned"), (DROP, "refuse")])
-def test_an_asset_that_only_the_edit_governs(north, line, outcome):
+def test_asset_covered_only_by_edit_is_refused_only_if_restricted(north, line, outcome):
     FILE.write_text(f'{POLICY}[[assets]]\npattern = "*/new"\ndata_class = "internal"\n{line}')
     assert ask(north, "new").outcome == outcome
 
@@ -116,7 +116,7 @@ def test_an_asset_that_only_the_edit_governs(north, line, outcome):
     "text",
     [b"[[", b"\xff", b"recognises = 1", b'rules = "\\u0000"', b'rules = "policy.toml"\n' + POLICY.encode()],
 )
-def test_an_error_stops_every_step_only_under_the_setting(north, members, text):
+def test_invalid_policy_file_blocks_steps_only_when_setting_is_enabled(north, members, text):
     FILE.write_bytes(text)
     assert [cause.code for cause in ask(north, "patients").causes] == ["rules_not_published"]
     answer = ask(members[1], "patients")
@@ -124,12 +124,12 @@ def test_an_error_stops_every_step_only_under_the_setting(north, members, text):
     assert "has an error" in answer.warnings[0]
 
 
-def test_the_node_opens_no_file(north):
+def test_node_does_not_read_policy_file_from_disk(north):
     answer = north.step("patients", policies=[ProjectPolicyFiles(str(FILE.absolute()), {})])
     assert "the file is missing" in answer.warnings[0]
 
 
-def test_rules_with_partners_only_warn(north):
+def test_unpublished_edit_to_shared_policy_only_warns(north):
     folder = Path("comity/study")
     folder.mkdir()
     (folder / "policy.toml").write_text(SHARED)
@@ -141,7 +141,7 @@ def test_rules_with_partners_only_warn(north):
     assert "publish --coalition study`" in answer.warnings[0]
 
 
-def test_audit_mode_and_previews_only_warn(north):
+def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
     edit("region_a")
     automation = (
         "--kind",
@@ -161,7 +161,7 @@ def test_audit_mode_and_previews_only_warn(north):
     assert preview.warnings == audited.warnings != []
 
 
-def test_a_command_does_not_start(north):
+def test_unpublished_edit_prevents_exec_command_from_starting(north):
     edit()
     Path("i.toml").write_text(
         'step = "s"\n[outputs.o]\nasset = "partner_export"\nfile = "partner_export.csv"\nformat = "csv"'
@@ -175,7 +175,7 @@ def test_a_command_does_not_start(north):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("north")
-def test_a_run_of_dagster_warns_once():
+def test_dagster_run_warns_once_about_unpublished_edit():
     edit()
     assets = [dg.asset(name=name)(lambda: 1) for name in ("one", "two", "partner_export")]
     job = govern(dg.Definitions(assets), code_root=".").resolve_implicit_global_asset_job_def()
@@ -190,11 +190,11 @@ def test_a_run_of_dagster_warns_once():
 @pytest.mark.parametrize(
     "name", ["partner_exprot", "partner_expor", "Partner-Export", "exprots/all", "ordres_2025"]
 )
-def test_a_mistyped_name_warns(north, name):
+def test_asset_name_almost_matching_stricter_entry_warns(north, name):
     (warning,) = north.step(name).warnings
     assert warning.startswith(f"{name} almost matches the stricter policy entry */")
 
 
 @pytest.mark.parametrize("name", ["orders_2024", "region_b", "partner_exports", "partner_report", "patiens"])
-def test_other_names_do_not_warn(north, name):
+def test_legitimately_similar_asset_names_do_not_warn(north, name):
     assert not north.step(name).warnings

@@ -117,7 +117,7 @@ def test_empty_export_still_needs_an_allowlist(node):
         write(node, "unlisted", EMPTY["no_columns"])
 
 
-def test_review_does_not_keep_columns_without_values():
+def test_review_leaves_columns_without_values_undecided():
     table = pd.DataFrame({"a": [], "b": pd.array([], "int64"), "c": pd.to_datetime([])})
     assert {
         proposal.decision

@@ -90,7 +90,7 @@ def find_unclassified(log):
     return sorted(re.findall(r"(\S+) is unclassified", log))
 
 
-def test_every_run_warns_and_the_check_fails_until_an_exact_entry_exists(project, caplog, monkeypatch):
+def test_unclassified_asset_warns_and_fails_check_until_exact_entry_exists(project, caplog, monkeypatch):
     project.write("people")
     project.write("settled", inputs=["people"])
     caplog.clear()
@@ -122,7 +122,7 @@ def define_people():
 
 
 @pytest.mark.slow
-def test_each_kind_of_dagster_asset_is_reported_once(project):
+def test_each_kind_of_unclassified_dagster_asset_is_reported_once(project):
     @dg.multi_asset(outs={"twin": dg.AssetOut(), "wards": dg.AssetOut()})
     def twins(people):
         return people, people[["ward"]]
@@ -155,7 +155,7 @@ def test_each_kind_of_dagster_asset_is_reported_once(project):
 
 
 @pytest.mark.slow
-def test_readers_count_before_they_run_and_from_other_locations(project):
+def test_downstream_reader_clears_warning_if_not_run_or_in_other_location(project):
     def define_both():
         return [define_people(), dg.asset(name="settled")(lambda people: people)]
 
@@ -185,7 +185,7 @@ def test_publish_lint_and_review_list_shadowed_assets(project):
         assert "not protected as exports: out/learners" in project.node.says(*command)
 
 
-def test_a_deliberate_exception_is_neither_reported_nor_exported(project):
+def test_declared_exception_is_not_reported_or_listed_as_export(project):
     lint = ("policy", "lint", project.review[-1], "--strict")
     assert '"internal/exception"' in project.node.says(*lint, status=1)
     assert "shadow" not in project.publish({"*/out/learners": "internal/exception"})
@@ -195,7 +195,7 @@ def test_a_deliberate_exception_is_neither_reported_nor_exported(project):
 
 
 @pytest.mark.parametrize("old", ["partner_export", "out/wards"])
-def test_the_check_skips_a_renamed_export_until_its_old_name_runs_again(project, old):
+def test_check_skips_renamed_export_until_old_name_runs_again(project, old):
     for name in (old, "renamed"):
         project.publish({f"*/{name}": 'outgoing\nkeep = ["ward"]\nwithhold = ["email"]'})
         project.write(name)
@@ -214,14 +214,14 @@ def test_retiring_a_deleted_asset_passes_the_check_and_blocks_its_return(project
         project.write("gone")
 
 
-def test_the_review_writes_no_empty_allowlist_for_columns_it_has_not_measured(project):
+def test_review_writes_no_empty_allowlist_for_unprofiled_columns(project):
     project.write("out/learners", PEOPLE[["ward"]])
     project.publish({})
     assert "Undecided: out/learners" in project.node.says(*project.review, "--yes")
     assert "keep" not in project.review[-1].read_text()
 
 
-def test_messages_about_a_pivot_table(project, caplog):
+def test_pivot_table_messages_hide_email_names_and_warn_about_wildcard(project, caplog):
     project.write("listed", PEOPLE[["ward"]].assign(**dict.fromkeys(PEOPLE.email[:6], 1)))
     assert "allowlist: 6 columns named like an email address" in caplog.text
     assert "zorb" not in caplog.text
@@ -230,7 +230,7 @@ def test_messages_about_a_pivot_table(project, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_audit_mode", [False, True])
-def test_a_multi_asset_lists_the_exports_that_need_another_run(project, is_audit_mode):
+def test_multi_asset_lists_exports_that_need_another_run(project, is_audit_mode):
     @dg.multi_asset(outs={name: dg.AssetOut(key=["out", name]) for name in "ab"})
     def both():
         return PEOPLE, PEOPLE
@@ -242,7 +242,7 @@ def test_a_multi_asset_lists_the_exports_that_need_another_run(project, is_audit
     assert len(project.node.reader().list_exports().exports) == (2 if is_audit_mode else 1)
 
 
-def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
+def test_error_for_fully_withheld_export_does_not_suggest_review(project):
     with pytest.raises(comity.WriteRefused, match="policy review"):
         project.write("out/mail", PEOPLE[["email"]])
     assert "out/mail will fail" in project.node.says(*project.review, "--yes")
@@ -285,7 +285,7 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_entry_in_another_coalition_settles_an_asset(tmp_path, caplog):
+def test_exact_entry_in_another_coalition_classifies_asset(tmp_path, caplog):
     with run_study_harness() as here:
         project = Project(here, tmp_path)
         shared = build_policy_toml({"*/decided": "internal", "*/joint/**": "internal"})
@@ -324,7 +324,7 @@ GOVERN
 
 
 @pytest.mark.slow
-def test_a_run_that_passed_the_launch_gate_warns_about_an_unclassified_asset(project):
+def test_run_through_launch_gate_warns_about_unclassified_asset(project):
     line = f'govern(defs, home="{project.node.home}", purpose="study", code_root="{project.folder}")'
     with open_launch_queue(project.folder, project.node, line, LAUNCHED) as runs:
         run = runs.submit("people", "renamed")

@@ -118,7 +118,7 @@ def exported(asset="export"):
 
 
 @pytest.mark.parametrize("columns", [None, list(PEOPLE)])
-def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
+def test_masked_column_is_kept_while_other_wildcard_matches_are_dropped(north, columns):
     write(MASK)
     assert "added: replace email with hidden" in north.run_for_output("policy", "publish")
     assert exported(comity.Asset("export", columns=columns)) == USUAL | {"Email": ["hidden"] * 6}
@@ -161,7 +161,7 @@ LINES = {
 
 
 @pytest.mark.parametrize("restricted", LINES)
-def test_a_line_does_what_it_says(north, reader, restricted):
+def test_each_one_line_rule_produces_expected_values(north, reader, restricted):
     for line, column, values in LINES[restricted]:
         publish(north, line)
         if "_listed" in line:
@@ -174,7 +174,7 @@ def test_a_line_does_what_it_says(north, reader, restricted):
 
 
 @pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
-def test_nobody_reads_the_real_values_of_a_version_from_before_a_line(north, reader, line):
+def test_raw_values_in_version_predating_rule_are_unreadable(north, reader, line):
     publish(north, "", "", POLICY.replace('"*email", ', ""))
     assert exported()["Email"] == list(PEOPLE.Email)
     outdated = {
@@ -192,7 +192,7 @@ def test_nobody_reads_the_real_values_of_a_version_from_before_a_line(north, rea
 
 
 @pytest.mark.parametrize("pattern", ["*/out/all", "*/out/**"])
-def test_a_filter_holds_for_an_agent_at_once(north, reader, pattern):
+def test_row_filter_applies_to_agent_queries_immediately(north, reader, pattern):
     exported("out/all")
     run_source_step(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
     publish(
@@ -207,7 +207,7 @@ def test_a_filter_holds_for_an_agent_at_once(north, reader, pattern):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("when", ['principal.kind == "agent"', 'resource.asset.name like "*/_extracts/*"'])
-def test_a_line_takes_no_column_from_a_rule_for_agents(when):
+def test_one_line_rule_cannot_exempt_column_from_agent_rule(when):
     for_agents = PERSONAL_RULE.replace("personal-stays", "agents").replace("when {", f"when {{ {when} &&")
     write(MASK, text=WITH_RULES).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + for_agents)
     for name in ("patient_id", "class:personal"):
@@ -217,7 +217,7 @@ def test_a_line_takes_no_column_from_a_rule_for_agents(when):
         read_policy(write(line, text=WITH_RULES))
 
 
-def test_a_line_reaches_its_ninth_value_and_no_asset_of_an_earlier_entry(north):
+def test_nine_mask_values_apply_except_to_assets_of_earlier_entries(north):
     masks = {f"c{number}": number for number in range(9)}
     publish(
         north,
@@ -230,7 +230,7 @@ def test_a_line_reaches_its_ninth_value_and_no_asset_of_an_earlier_entry(north):
     assert exported() == {name: [99] for name in masks}
 
 
-def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
+def test_masked_values_do_not_leak_through_copies_or_sql(north):
     publish(north, f'{MASK}\npseudonymize = ["patient_id"]')
     with comity.step(inputs=["patients"], outputs=["export"], **_CODE) as step:
         table = step.read("patients")
@@ -251,7 +251,7 @@ def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
 
 
 @pytest.mark.parametrize("has_version", [False, True])
-def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
+def test_publish_rejects_mask_overridden_by_inherited_class(north, has_version):
     text, upstream = (
         POLICY.replace("export", name := f"of_{has_version}"),
         'column_classes = { personal = ["email"] }',
@@ -271,7 +271,7 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
     assert exported(name) == USUAL | {"Email": ["hidden"] * 6}
 
 
-def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(north):
+def test_proposed_policy_withholds_all_personal_columns_from_exports(north):
     columns = ("full_name", "postcode", "Straße", "PLZ *", "email", "segment")
     files, notable = generate_policy_files(
         [ProjectAsset("patients", columns=columns), ProjectAsset("export", columns=("email",))], ()
@@ -304,7 +304,7 @@ def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(nor
         (list(PEOPLE), "omit patient_id, work_email, gone"),
     ],
 )
-def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
+def test_publish_why_and_verify_report_columns_consistently(north, columns, left_out):
     write(f'{MASK}\ndrop = ["gone", "notes"]', text=POLICY.replace("export", "feed"))
     assert "added: drop patient_id, gone, notes, *email (except email)\n" in north.run_for_output(
         "policy", "publish", "--yes"
@@ -357,7 +357,7 @@ MISTAKES = [
 ]
 
 
-def test_a_mistake_publishes_nothing(north):
+def test_invalid_policy_is_not_published(north):
     exported()
     for old, new, words in MISTAKES:
         write(text=POLICY.replace(old, new))
@@ -367,7 +367,7 @@ def test_a_mistake_publishes_nothing(north):
     assert exported() == USUAL
 
 
-def test_only_a_finer_generalization_or_a_weaker_threshold_needs_a_yes(north):
+def test_only_finer_generalization_or_weaker_threshold_needs_confirmation(north):
     for line, status in (("month", 0), ("year", 0), ("month", 2)):
         write(f'generalize = {{ admitted = "{line}" }}')
         north.run_for_output("policy", "publish", status=status)
@@ -377,7 +377,7 @@ def test_only_a_finer_generalization_or_a_weaker_threshold_needs_a_yes(north):
         north.run_for_output("policy", "publish", status=status)
 
 
-def test_only_a_wider_permit_needs_a_yes(north):
+def test_only_broader_permit_rule_needs_confirmation(north):
     rules = write(text=WITH_RULES).with_suffix(".cedar")
     narrow = BASE.replace("Asset);", 'Asset) when { context.purpose == "study" };')
     rules.write_text(narrow + PERSONAL_RULE)
@@ -386,7 +386,7 @@ def test_only_a_wider_permit_needs_a_yes(north):
     assert "The rule base may permit" in north.run_for_output("policy", "publish", status=2)
 
 
-def test_the_log_calls_no_dropped_column_masked(north, caplog):
+def test_log_does_not_report_dropped_column_as_masked(north, caplog):
     masks = build_asset_rule(
         "export", '@mode("restrict") @reason("masked") @obliges("fixed(columns=email|ward, value=x)")'
     )
@@ -414,18 +414,18 @@ def test_the_log_calls_no_dropped_column_masked(north, caplog):
         ('pseudonymize = ["birthday"]', "birthday"),
     ],
 )
-def test_an_error_names_its_line(line, words):
+def test_policy_error_reports_line_number(line, words):
     with pytest.raises(ConfigError, match=rf"policy.toml\D+8\b.*{words}"):
         read_policy(write(line))
 
 
 @pytest.mark.quick
-def test_the_lint_names_a_line_only_for_its_own_entry(running):
+def test_lint_lists_obligation_only_for_its_own_entry(running):
     file = write(MASK, text=POLICY.replace("internal", "outgoing"))
     assert [row["pattern"] for row in running.comity("policy", "lint", file)["obligations"]] == ["*/export"]
 
 
-def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
+def test_generated_conditions_under_and_over_approximate_asset_pattern():
     def holds(condition, asset):
         def like(match):
             return str(bool(re.fullmatch(re.escape(match[1]).replace("\\*", ".*"), asset)))
@@ -445,7 +445,7 @@ def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
 
 
 @pytest.mark.quick
-def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(monkeypatch):
+def test_publish_proposes_to_partners_and_other_policies_still_apply(monkeypatch):
     with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
@@ -467,7 +467,7 @@ def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(
 
 
 @pytest.mark.quick
-def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade():
+def test_unsupported_rule_in_fourth_edition_coalition_prompts_upgrade():
     with run_study_harness() as here, use_founding_edition(Edition.FOURTH):
         north = here.member(NORTH)
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
@@ -479,7 +479,7 @@ def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade():
         assert "The node is not responding" in north.run_for_output("policy", "publish", "--yes")
 
 
-def test_the_commands_have_the_words_of_the_manual(north):
+def test_commands_use_terminology_of_manual(north):
     assert "audit mode: */Fälle" in north.run_for_output("audit-mode", "start", "*/Fälle", "elsewhere")
     assert "elsewhere" in north.run_for_output("observe", "report")
     assert "waives its consent right" in north.run_for_output("waive", "--asset", "elsewhere")
@@ -488,7 +488,7 @@ def test_the_commands_have_the_words_of_the_manual(north):
 
 
 @pytest.mark.quick
-def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables():
+def test_invitation_policy_is_saved_and_outputs_in_variables_are_detected():
     founding = NewCoalitionSpec.from_options("study", ["export"], "research", [], None)
     founding.save_generated_files(SigningOptions())
     assert not Path("comity/study").exists()
@@ -499,13 +499,13 @@ def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(
     assert [table.asset for table in find_script_outputs(Path())] == ["export"]
 
 
-def test_a_flag_filters_although_its_column_is_dropped(north):
+def test_flag_filter_applies_even_if_flag_column_is_dropped(north):
     publish(north, 'without_flagged = ["gone"]\ndrop = ["gone"]')
     table = exported("export")
     assert (table["ward"], "gone" in table) == (list("aabbc"), False)
 
 
-def test_why_gives_an_earlier_decision_the_line_of_its_time(north):
+def test_why_cites_rule_that_was_active_at_decision_time(north):
     publish(north, 'drop = ["gone"]')
     exported("export")
     publish(north, 'drop = ["gone", "ward"]')

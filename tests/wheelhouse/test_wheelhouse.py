@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RULES = tomllib.loads((ROOT / "scripts/wheelhouse/licences.toml").read_text())
 
 
-def test_what_is_needed_through_others_is_brought_and_what_is_not_needed_is_not(tmp_path: Path) -> None:
+def test_dependency_graph_includes_only_required_transitive_packages(tmp_path: Path) -> None:
     def planted(name: str, *needs: str) -> PathDistribution:
         folder = tmp_path / f"{name}-1.0.dist-info"
         folder.mkdir()
@@ -73,7 +73,7 @@ CLASSIFIER = "License :: OSI Approved :: "
         ("cedarpy", [{"license": {"id": "MIT"}}], False),
     ],
 )
-def test_a_licence_is_accepted_or_the_package_is_named(
+def test_package_with_disallowed_license_is_reported(
     name: str, licences: list[Any], *, accepted: bool
 ) -> None:
     found = packages.find_license_problems([{"name": name, "version": "1.0", "licenses": licences}], RULES)
@@ -81,7 +81,7 @@ def test_a_licence_is_accepted_or_the_package_is_named(
 
 
 @pytest.mark.slow
-def test_the_bill_of_this_environment_is_whole_valid_and_the_same_twice() -> None:
+def test_sbom_is_complete_valid_and_reproducible() -> None:
     bill = packages.generate_sbom()
     text = json.dumps(bill)
     assert text == json.dumps(packages.generate_sbom())
@@ -133,7 +133,7 @@ def source() -> Iterator[str]:
         thread.join()
 
 
-def test_advisories_are_found_for_all_packages_and_accepted_until_their_day(
+def test_advisory_check_covers_all_packages_and_exemptions_expire(
     source: str, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Source.warned = ("django", "msgpack")
@@ -146,7 +146,7 @@ def test_advisories_are_found_for_all_packages_and_accepted_until_their_day(
     assert packages.check_advisories(source, holds) == 0
 
 
-def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str) -> None:
+def test_unreachable_or_empty_advisory_service_does_not_pass(source: str) -> None:
     Source.warned = ()
     with socket.socket() as closed:
         # It is bound and does not listen: connections are refused.

@@ -69,7 +69,7 @@ def world() -> MemoryCoalition:
 # Chains
 
 
-def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world: MemoryCoalition) -> None:
+def test_credential_validity_includes_start_and_excludes_end(world: MemoryCoalition) -> None:
     link = world[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
     assert code_of(read(world, link, t=START - 1)) == "credential_early"
     assert isinstance(read(world, link, t=START), CredentialChain)
@@ -77,7 +77,7 @@ def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world
     assert code_of(read(world, link, t=START + 10)) == "credential_expired"
 
 
-def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: MemoryCoalition) -> None:
+def test_delegated_credential_expires_with_its_parent(world: MemoryCoalition) -> None:
     """Each link's time is looked at, also where the one below could not have been narrowed to it."""
     institute = world[INSTITUTE]
     lead = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
@@ -97,19 +97,19 @@ def chain_of(world: MemoryCoalition, links: int) -> list[SignedRecord]:
     return records[::-1]
 
 
-def test_a_chain_has_at_most_so_many_links(world: MemoryCoalition) -> None:
+def test_credential_chain_length_is_limited(world: MemoryCoalition) -> None:
     found = read(world, *chain_of(world, CHAIN_MAX))
     assert isinstance(found, CredentialChain)
     assert len(found.links) == CHAIN_MAX
     assert code_of(read(world, *chain_of(world, CHAIN_MAX + 1))) == "credential_chain_long"
 
 
-def test_only_a_credential_is_a_link(world: MemoryCoalition) -> None:
+def test_chain_rejects_non_credential_record(world: MemoryCoalition) -> None:
     record = world[INSTITUTE].certificate
     assert code_of(read(world, record)) == "credential_wrong"
 
 
-def test_a_missing_link_is_named(world: MemoryCoalition) -> None:
+def test_missing_parent_credential_defers_and_reports_its_id(world: MemoryCoalition) -> None:
     lead, agent = chain_of(world, 2)[::-1]
     held(world, lead)
     found = read(world, agent)
@@ -118,7 +118,7 @@ def test_a_missing_link_is_named(world: MemoryCoalition) -> None:
     assert found.needs[0].parameters == {"id": lead.id.hex()[:16]}
 
 
-def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
+def test_root_credential_must_be_signed_by_key_in_epoch() -> None:
     """A key that the organization had under another epoch roots nothing from then on."""
     world, other = MemoryCoalition(), MemoryCoalition((BOARD, NORTH, SOUTH))
     link = world[INSTITUTE].credential("operator/a")
@@ -131,7 +131,7 @@ def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     )
 
 
-def test_credential_that_a_node_signed_roots_nothing(world: MemoryCoalition) -> None:
+def test_node_signed_credential_is_not_valid_root(world: MemoryCoalition) -> None:
     """A certificate vouches for a node's key and is no link: only organizations and holders delegate."""
     institute = world[INSTITUTE]
     own = next(iter(held(world, institute.credentials["automation/main"][1]).values())).body
@@ -144,7 +144,7 @@ def test_credential_that_a_node_signed_roots_nothing(world: MemoryCoalition) -> 
     ("issuers", "code"),
     [((), None), ((INSTITUTE,), None), ((NORTH,), "authority_class_not_issued")],
 )
-def test_an_authority_class_is_issued_by_those_whom_the_taxonomy_names(
+def test_authority_class_requires_issuer_allowed_by_taxonomy(
     issuers: tuple[str, ...], code: str | None
 ) -> None:
     body = Taxonomy(salt=sha256(b"t"), classes=(AuthorityClass("data-steward", 600_000, issuers=issuers),))
@@ -154,7 +154,7 @@ def test_an_authority_class_is_issued_by_those_whom_the_taxonomy_names(
     assert isinstance(found, CredentialChain) == (code is None)
 
 
-def test_every_class_of_a_root_is_published(world: MemoryCoalition) -> None:
+def test_root_credential_with_unknown_authority_class_is_rejected(world: MemoryCoalition) -> None:
     link = world[INSTITUTE].credential("operator/a", classes=("data-steward", "invented"))
     found = read(world, link)
     assert code_of(found) == "authority_class_unknown"
@@ -196,19 +196,19 @@ ABOVE = Credential(
         ({"assets": (f"{INSTITUTE}/plain/a", f"{INSTITUTE}/plain/b")}, None),
     ],
 )
-def test_each_way_to_widen_a_credential_is_named(changes: dict[str, Any], bound: str | None) -> None:
+def test_widened_delegation_reports_exceeded_bound(changes: dict[str, Any], bound: str | None) -> None:
     below = msgspec.structs.replace(ABOVE, **{"delegations": 0, **changes})
     assert find_widened_field(below, ABOVE) == bound
 
 
-def test_who_may_serve_every_purpose_may_delegate_any() -> None:
+def test_credential_without_purpose_limit_can_delegate_any_purpose() -> None:
     every = msgspec.structs.replace(ABOVE, purposes=())
     below = msgspec.structs.replace(ABOVE, delegations=0)
     assert find_widened_field(below, every) is None
     assert find_widened_field(msgspec.structs.replace(below, purposes=()), every) is None
 
 
-def test_a_pattern_may_lie_within_any_of_those_above() -> None:
+def test_delegated_asset_pattern_may_fit_any_parent_pattern() -> None:
     above = msgspec.structs.replace(ABOVE, assets=(f"{INSTITUTE}/x", f"{INSTITUTE}/plain/**"))
     assert find_widened_field(msgspec.structs.replace(ABOVE, delegations=0), above) is None
 
@@ -232,7 +232,7 @@ def test_a_pattern_may_lie_within_any_of_those_above() -> None:
         ({"purposes": ("care",)}, "materialize", "plain/a", "production", "study", "purposes"),
     ],
 )
-def test_each_bound_of_a_credential_is_named(
+def test_out_of_scope_request_reports_violated_bound(
     world: MemoryCoalition,
     changes: dict[str, Any],
     action: str,
@@ -279,7 +279,7 @@ def ticketed(
         ({"partitions": ("mon",)}, "ticket_bound", "partitions"),
     ],
 )
-def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
+def test_ticket_must_cover_run_job_purpose_assets_and_partitions(
     world: MemoryCoalition, changes: dict[str, Any], code: str | None, bound: str | None
 ) -> None:
     institute = world[INSTITUTE]
@@ -303,7 +303,7 @@ def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
         assert found.cause.parameters.get("bound") == bound
 
 
-def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: MemoryCoalition) -> None:
+def test_matching_ticket_is_found_among_mismatched_tickets(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     intent = institute.intent("plain/a", who="operator/a")
@@ -313,7 +313,7 @@ def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: MemoryCoalit
     assert code_of(ticketed(world, intent, *wrong, who="operator/a")) == "ticket_bound"
 
 
-def test_a_ticket_of_somebody_else_is_none(world: MemoryCoalition) -> None:
+def test_ticket_from_another_holder_is_ignored(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     institute.credential("operator/b")
@@ -325,7 +325,7 @@ def test_a_ticket_of_somebody_else_is_none(world: MemoryCoalition) -> None:
     assert found.mode is OutcomeKind.DEFER
 
 
-def test_what_a_holder_signed_besides_is_no_ticket(world: MemoryCoalition) -> None:
+def test_holders_approval_is_not_accepted_as_ticket(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a", actions=("materialize", "approve"))
     intent = institute.intent("plain/a", who="operator/a")
@@ -334,7 +334,7 @@ def test_what_a_holder_signed_besides_is_no_ticket(world: MemoryCoalition) -> No
     assert code_of(ticketed(world, intent, approval, who="operator/a")) == "ticket_missing"
 
 
-def test_only_automation_under_the_intents_own_key_needs_no_ticket(world: MemoryCoalition) -> None:
+def test_only_automation_using_intent_signing_key_needs_no_ticket(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     cases = (
         ("automation/own", "automation", "node/n1", None),
@@ -392,13 +392,13 @@ def asked() -> Asked:
     return Asked()
 
 
-def test_an_approval_counts_by_the_classes_of_its_author(asked: Asked) -> None:
+def test_approval_carries_authority_classes_of_approver(asked: Asked) -> None:
     mine = asked.world[SOUTH].approve(APPROVER, asked.intent)
     assert asked.approvals(mine) == (frozenset({DPO}), [])
     assert asked.approvals() == (frozenset(), [])
 
 
-def test_approval_that_says_anything_but_approved(asked: Asked) -> None:
+def test_approval_with_other_outcome_is_rejected(asked: Asked) -> None:
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
     said = holder.create_record("observation", body, START, subject=(asked.intent.id,), outcome="passed")
@@ -406,7 +406,7 @@ def test_approval_that_says_anything_but_approved(asked: Asked) -> None:
 
 
 @pytest.mark.parametrize("by", ["owner", "node"])
-def test_approval_by_a_key_that_is_nobodys_own(asked: Asked, by: str) -> None:
+def test_approval_signed_by_organization_or_node_key_is_rejected(asked: Asked, by: str) -> None:
     """An organization or its node approves nothing: a person does, by the key of a credential."""
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
     author = getattr(asked.world[SOUTH], by)
@@ -414,12 +414,12 @@ def test_approval_by_a_key_that_is_nobodys_own(asked: Asked, by: str) -> None:
     assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
 
 
-def test_observation_that_is_no_approval_approves_nothing(asked: Asked) -> None:
+def test_non_approval_observation_is_ignored(asked: Asked) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent, claim="check")
     assert asked.approvals(said) == (frozenset(), [])
 
 
-def test_approval_whose_header_names_another_intent(asked: Asked) -> None:
+def test_approval_for_another_intent_is_rejected(asked: Asked) -> None:
     """What was shown may be equal: the approval is for the intent that its header lists."""
     other = asked.world[INSTITUTE].intent("pooled", run="other")
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
@@ -429,17 +429,17 @@ def test_approval_whose_header_names_another_intent(asked: Asked) -> None:
 
 
 @pytest.mark.parametrize(("not_after", "counts"), [(0, True), (START + 1, True), (START, False)])
-def test_approval_ends_with_its_last_second(asked: Asked, not_after: int, *, counts: bool) -> None:
+def test_approval_expires_at_not_after(asked: Asked, not_after: int, *, counts: bool) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent, not_after=not_after)
     assert asked.approvals(said) == ((frozenset({DPO}), []) if counts else (frozenset(), ["expired"]))
 
 
-def test_approval_whose_chain_is_not_relied_on(asked: Asked) -> None:
+def test_approval_without_credential_chain_is_rejected(asked: Asked) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent)
     assert asked.approvals(said, without_chain=True) == (frozenset(), ["credential_missing"])
 
 
-def test_approval_by_the_requester_under_another_name(asked: Asked) -> None:
+def test_self_approval_under_another_name_is_rejected(asked: Asked) -> None:
     """The key of the node that asks, in a credential for somebody else."""
     asked.world[INSTITUTE].credential(
         APPROVER, held_by="node/n1", classes=(DPO,), actions=("approve",), assets=ASSETS
@@ -448,7 +448,7 @@ def test_approval_by_the_requester_under_another_name(asked: Asked) -> None:
     assert asked.approvals(said) == (frozenset(), ["own_intent"])
 
 
-def test_approval_by_the_requester_under_another_key(asked: Asked) -> None:
+def test_self_approval_with_another_key_is_rejected(asked: Asked) -> None:
     asked.world[INSTITUTE].credential("operator/both")
     requester = asked.world[INSTITUTE].credentials["operator/both"]
     second = asked.world[INSTITUTE].credential(
@@ -460,7 +460,7 @@ def test_approval_by_the_requester_under_another_key(asked: Asked) -> None:
     assert asked.approvals(said, who="operator/first") == (frozenset(), ["own_intent"])
 
 
-def test_approval_by_whoever_delegated_to_the_requester(asked: Asked) -> None:
+def test_approval_by_requesters_delegator_is_rejected(asked: Asked) -> None:
     institute = asked.world[INSTITUTE]
     institute.credential(
         "operator/lead", classes=(DPO,), actions=("approve", "materialize"), assets=ASSETS, delegations=2
@@ -470,7 +470,7 @@ def test_approval_by_whoever_delegated_to_the_requester(asked: Asked) -> None:
     assert asked.approvals(said, who="agent/a") == (frozenset(), ["own_intent"])
 
 
-def test_approval_that_its_credential_does_not_cover_wholly() -> None:
+def test_approver_credential_must_cover_every_output() -> None:
     """Every class of the intent lies within the approver's bounds, not only the first."""
     asked = Asked("pooled", "plain/b")
     fields: dict[str, Any] = {"classes": (DPO,), "actions": ("approve",)}
@@ -483,7 +483,7 @@ def test_approval_that_its_credential_does_not_cover_wholly() -> None:
     assert asked.approvals(said) == (frozenset({DPO}), [])
 
 
-def test_approvals_of_several_are_all_told(asked: Asked) -> None:
+def test_multiple_approvals_are_combined_and_expired_one_is_reported(asked: Asked) -> None:
     asked.world[SOUTH].credential(
         "operator/two", classes=("data-steward",), actions=("approve",), assets=ASSETS
     )

@@ -100,7 +100,7 @@ FIRST = verify_genesis(genesis(A, B, C))
 
 
 @pytest.mark.parametrize("n", range(1, MEMBERS_MAX + 1))
-def test_quorums_are_available_and_overlap_in_an_honest_member(n: int) -> None:
+def test_quorums_are_reachable_and_share_an_honest_member(n: int) -> None:
     f, q = compute_fault_tolerance(n), compute_quorum_size(n)
     assert n - f >= q, "those that are left decide"
     assert 2 * q - n > f, "two quorums share an honest member"
@@ -108,7 +108,7 @@ def test_quorums_are_available_and_overlap_in_an_honest_member(n: int) -> None:
     assert 3 * f < n <= 3 * f + 3
 
 
-def test_quorums_by_number() -> None:
+def test_quorum_and_fault_tolerance_match_member_count() -> None:
     assert [(n, compute_quorum_size(n), compute_fault_tolerance(n)) for n in (1, 2, 3, 4, 7, 10, 13)] == [
         (1, 1, 0),
         (2, 2, 0),
@@ -123,21 +123,21 @@ def test_quorums_by_number() -> None:
 @pytest.mark.parametrize(
     ("n", "quorum", "counted", "faults"), [(4, 0, 3, 1), (4, 3, 3, 1), (4, 4, 4, 0), (7, 6, 6, 1)]
 )
-def test_a_stricter_quorum_tolerates_fewer_absentees(n: int, quorum: int, counted: int, faults: int) -> None:
+def test_stricter_quorum_tolerates_fewer_faults(n: int, quorum: int, counted: int, faults: int) -> None:
     names = [f"m{i}.example" for i in range(n)]
     state = verify_genesis(signed(body_of(*map(member, names), quorum=quorum), *names, author=names[0]))
     assert (state.quorum, state.faults) == (counted, faults)
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 5])
-def test_a_quorum_below_two_thirds_or_above_all_is_refused(quorum: int) -> None:
+def test_rejects_quorum_below_two_thirds_or_above_member_count(quorum: int) -> None:
     refused(genesis(A, B, C, D, quorum=quorum), "quorum_low")
 
 
 # A genesis
 
 
-def test_a_genesis_is_signed_by_all() -> None:
+def test_genesis_signed_by_all_members_verifies() -> None:
     state = verify_genesis(genesis(A, B, C))
     assert state.coalition == state.id
     assert (state.number, state.quorum, state.faults) == (0, 3, 0)
@@ -148,7 +148,7 @@ def test_a_genesis_is_signed_by_all() -> None:
 
 
 @pytest.mark.parametrize("missing", [A, B, C])
-def test_a_missing_signature_is_named(missing: str) -> None:
+def test_error_identifies_member_whose_signature_is_missing(missing: str) -> None:
     signers = [name for name in (A, B, C) if name != missing]
     record = signed(body_of(member(A), member(B), member(C)), *signers, author=signers[0])
     refused(record, "epoch_unsigned")
@@ -157,11 +157,11 @@ def test_a_missing_signature_is_named(missing: str) -> None:
     assert list_non_signers(record, (member(A), member(B), member(C))) == (missing,)
 
 
-def test_a_signature_by_a_key_of_no_member_is_refused() -> None:
+def test_rejects_signature_by_non_member_key() -> None:
     refused(signed(body_of(member(A), member(B)), A, B, "stranger"), "key_unknown")
 
 
-def test_a_forged_signature_is_refused() -> None:
+def test_rejects_forged_signature() -> None:
     record = genesis(A, B)
     forged = tuple(
         type(s)(s.key, s.suite, bytes(64)) if s.key == derive_sample_key(B).key_id else s
@@ -170,7 +170,7 @@ def test_a_forged_signature_is_refused() -> None:
     refused(assemble_record(record.header_bytes, record.body_bytes, forged), "signature_wrong")
 
 
-def test_a_signature_that_nobody_needs_is_refused() -> None:
+def test_rejects_redundant_signature() -> None:
     """Else two copies of one certificate would differ in a byte that nothing checks."""
     two_keys = body_of(member(A, A, "a2"), member(B))
     assert verify_genesis(signed(two_keys, A, B)).number == 0
@@ -179,32 +179,32 @@ def test_a_signature_that_nobody_needs_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("author", "pen"), [("stranger.example", A), (B, A), (A, "a2")])
-def test_the_author_of_an_epoch_is_a_member_that_signed(author: str, pen: str) -> None:
+def test_epoch_author_must_be_signing_member(author: str, pen: str) -> None:
     body = body_of(member(A, A, "a2"), member(B))
     refused(signed(body, A, B, author=author, pen=pen), "author_wrong")
 
 
-def test_an_epoch_rests_on_no_authority() -> None:
+def test_rejects_epoch_with_authority_header() -> None:
     body = body_of(member(A), member(B))
     refused(signed(body, A, B, authority=derive_sample_digest("certificate")), "author_wrong")
 
 
-def test_a_genesis_has_no_predecessor() -> None:
+def test_rejects_genesis_with_predecessor() -> None:
     refused(genesis(A, B, previous=derive_sample_digest("before")), "epoch_wrong")
     refused(signed(body_of(member(A)), A, coalition=FIRST.id, number=1), "epoch_wrong")
 
 
-def test_a_genesis_is_not_a_ballots() -> None:
+def test_rejects_genesis_chosen_by_ballot() -> None:
     refused(genesis(A, B, certificate="ballot"), "epoch_wrong")
 
 
-def test_another_kind_is_no_epoch() -> None:
+def test_rejects_other_record_kind_as_epoch() -> None:
     vote = build_sample_records()["vote"]
     refused(vote, "epoch_wrong")
     refused(vote, "epoch_wrong", FIRST)
 
 
-def test_the_body_is_the_one_that_was_signed() -> None:
+def test_rejects_swapped_epoch_body() -> None:
     record = genesis(A, B)
     other = encode(body_of(member(A), member(B), coalition_name="five"))
     with pytest.raises(DecodeError):
@@ -216,24 +216,24 @@ def test_the_body_is_the_one_that_was_signed() -> None:
 # What may not stand
 
 
-def test_a_key_that_stands_twice_is_counted_for_nobody() -> None:
+def test_rejects_epoch_with_duplicate_key() -> None:
     """One key for two members would be two votes of one organization."""
     refused(signed(body_of(member(A), member(B, A)), A), "key_duplicate")
     refused(signed(body_of(member(A, A, A)), A), "key_duplicate")
     refused(signed(body_of(member(A), member(B, B, A)), A, B), "key_duplicate")
 
 
-def test_members_are_sorted_and_unique() -> None:
+def test_members_must_be_sorted_and_unique() -> None:
     refused(signed(body_of(member(B), member(A)), A, B), "epoch_wrong")
     refused(signed(body_of(member(A), member(A, "a2")), A, "a2"), "epoch_wrong")
 
 
-def test_a_namespace_has_one_writer() -> None:
+def test_rejects_epoch_with_duplicate_namespace() -> None:
     refused(signed(body_of(member(A), member(B, namespaces=(A, B))), A, B), "epoch_wrong")
     refused(signed(body_of(member(A, namespaces=(A, A))), A), "epoch_wrong")
 
 
-def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
+def test_writer_is_looked_up_by_namespace_not_member_name() -> None:
     state = verify_genesis(signed(body_of(member(A, namespaces=("x.example", "y.example")), member(B)), A, B))
     assert state.find_asset_writer("x.example/released") == state.find_asset_writer("y.example/a/b") == A
     assert state.find_asset_writer(f"{B}/released") == B
@@ -250,22 +250,22 @@ def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
     ],
     ids=["identity", "short", "suite"],
 )
-def test_a_key_that_is_not_admissible_is_refused(bad: PublicKey, reason: str) -> None:
+def test_rejects_inadmissible_member_key(bad: PublicKey, reason: str) -> None:
     refused(signed(body_of(Member(A, (derive_sample_key(A).public_key, bad), (A,))), A), reason)
 
 
-def test_a_key_is_of_a_suite_that_the_epoch_accepts() -> None:
+def test_rejects_unlisted_or_unknown_signature_suite() -> None:
     refused(genesis(A, suites=("ml-dsa-65",)), "key_inadmissible")
     refused(genesis(A, suites=("ed25519", "ml-dsa-65")), "suite_unknown")
 
 
-def test_what_this_version_does_not_decide_by_is_refused() -> None:
+def test_rejects_council_and_non_member_publishers() -> None:
     refused(genesis(A, B, council=(A,)), "epoch_wrong")
     refused(genesis(A, B, publishers=("stranger.example",)), "epoch_wrong")
     assert verify_genesis(genesis(A, B, publishers=(A, B))).body.publishers == (A, B)
 
 
-def test_too_many_members_are_no_epoch() -> None:
+def test_rejects_epoch_with_too_many_members() -> None:
     names = [f"m{i:02}.example" for i in range(MEMBERS_MAX + 1)]
     record = signed(body_of(*map(member, names)), *names, author=names[0])
     with pytest.raises(DecodeError, match="not a Epoch"):
@@ -275,7 +275,7 @@ def test_too_many_members_are_no_epoch() -> None:
 # Successors
 
 
-def test_a_successor_is_signed_by_all_old_and_all_new_members() -> None:
+def test_successor_requires_signatures_of_all_old_and_new_members() -> None:
     body = body_of(member(A), member(B), member(D))
     state = verify_successor(FIRST, after(FIRST, body, A, B, C, D))
     assert (state.number, state.coalition) == (1, FIRST.id)
@@ -285,12 +285,12 @@ def test_a_successor_is_signed_by_all_old_and_all_new_members() -> None:
         refused(after(FIRST, body, *signers, author=signers[0]), "epoch_unsigned", FIRST)
 
 
-def test_who_leaves_may_write_the_epoch_without_it() -> None:
+def test_departing_member_can_author_successor() -> None:
     body = body_of(member(A), member(B))
     assert list(verify_successor(FIRST, after(FIRST, body, A, B, C, author=C)).members) == [A, B]
 
 
-def test_a_member_changes_its_key_with_the_old_and_the_new() -> None:
+def test_key_rotation_requires_old_and_new_key_signatures() -> None:
     body = body_of(member(A, "a2"), member(B), member(C))
     assert verify_successor(FIRST, after(FIRST, body, A, "a2", B, C)).get_organization_key_ids(A) == {
         derive_sample_key("a2").key_id
@@ -299,7 +299,7 @@ def test_a_member_changes_its_key_with_the_old_and_the_new() -> None:
     refused(after(FIRST, body, A, B, C), "epoch_unsigned", FIRST)
 
 
-def test_a_successor_names_its_predecessor() -> None:
+def test_successor_must_reference_its_predecessor() -> None:
     body = body_of(member(A), member(B), member(C))
     assert verify_successor(FIRST, after(FIRST, body, A, B, C)).number == 1
     wrong: dict[str, dict[str, Any]] = {
@@ -315,11 +315,11 @@ def test_a_successor_names_its_predecessor() -> None:
     )
 
 
-def test_a_genesis_is_no_successor() -> None:
+def test_rejects_genesis_as_successor() -> None:
     refused(genesis(A, B, C), "epoch_foreign", FIRST)
 
 
-def test_no_ballot_succeeds_an_epoch_without_keys_for_ballots() -> None:
+def test_rejects_ballot_successor_when_epoch_has_no_ballot_keys() -> None:
     refused(
         after(FIRST, body_of(member(A), member(B), member(C), certificate="ballot"), A, B, C),
         "epoch_wrong",
@@ -327,13 +327,13 @@ def test_no_ballot_succeeds_an_epoch_without_keys_for_ballots() -> None:
     )
 
 
-def test_time_does_not_run_backwards() -> None:
+def test_successor_cannot_start_before_predecessor() -> None:
     members = (member(A), member(B), member(C))
     refused(after(FIRST, body_of(*members, started=T0 - 1), A, B, C), "epoch_wrong", FIRST)
     assert verify_successor(FIRST, after(FIRST, body_of(*members, started=T0), A, B, C)).number == 1
 
 
-def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
+def test_new_member_signature_cannot_be_replayed_from_another_chain() -> None:
     """D consented to epoch 1 of this chain, and to nothing that follows another genesis."""
     other = verify_genesis(genesis(A, B, C, coalition_name="other"))
     body = body_of(member(A), member(B), member(C), member(D))
@@ -343,7 +343,7 @@ def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
     refused(record, "signature_wrong", FIRST)
 
 
-def test_a_chain_is_read_from_its_genesis() -> None:
+def test_chain_must_be_contiguous_from_genesis() -> None:
     second = after(FIRST, body_of(member(A), member(B), member(C)), A, B, C)
     third = after(verify_successor(FIRST, second), body_of(member(A), member(B)), A, B, C)
     records = (genesis(A, B, C), second, third)
@@ -360,9 +360,7 @@ def test_a_chain_is_read_from_its_genesis() -> None:
 @given(
     st.lists(st.sampled_from([f"m{i}.example" for i in range(6)]), min_size=1, max_size=6), st.integers(0, 8)
 )
-def test_what_stands_has_one_order_one_writer_each_and_overlapping_quorums(
-    names: list[str], quorum: int
-) -> None:
+def test_valid_epoch_has_sorted_unique_members_and_overlapping_quorums(names: list[str], quorum: int) -> None:
     body = body_of(*map(member, names), quorum=quorum)
     problem = find_epoch_problem(body)
     n = len(names)
@@ -410,13 +408,13 @@ def next_one(*signers: str, members: tuple[Member, ...] = (), **changes: Any) ->
     ],
     ids=["too few", "not critical", "one for two", "an organization's", "short"],
 )
-def test_each_member_has_a_key_of_its_own_for_ballots(changes: dict[str, Any]) -> None:
+def test_each_member_needs_distinct_ballot_key(changes: dict[str, Any]) -> None:
     members = (member(A), member(B))
     assert find_epoch_problem(with_ballots(*members)) is None
     assert find_epoch_problem(with_ballots(*members, **changes)) is not None
 
 
-def test_a_ballot_needs_a_quorum_of_signatures_and_of_commits() -> None:
+def test_ballot_requires_quorum_of_signatures_and_commits() -> None:
     record = next_one(A, B, C)
     state = verify_successor(BALLOTING, record, commits(record, *FOUR))
     assert [commit.header.member for commit in state.commits] == [A, B, C]
@@ -427,7 +425,7 @@ def test_a_ballot_needs_a_quorum_of_signatures_and_of_commits() -> None:
     refused(next_one(A, B), "epoch_unsigned", BALLOTING)
 
 
-def test_commits_of_two_ballots_or_for_another_epoch_do_not_add_up() -> None:
+def test_commits_from_other_ballots_or_epochs_do_not_count_toward_quorum() -> None:
     record = next_one(A, B, C)
     two = commits(record, A, B)
     others = {
@@ -447,7 +445,7 @@ def test_commits_of_two_ballots_or_for_another_epoch_do_not_add_up() -> None:
     assert select_quorum_commits(BALLOTING, record.id, (*two, *commits(record, C)))
 
 
-def test_equal_commits_choose_alike_in_any_order() -> None:
+def test_commit_selection_is_order_independent() -> None:
     record = next_one(A, B, C)
     said = (*commits(record, *FOUR, ballot=9), *commits(record, B, C, D, ballot=8), *commits(record, A, B))
     chosen = select_quorum_commits(BALLOTING, record.id, said)
@@ -458,7 +456,7 @@ def test_equal_commits_choose_alike_in_any_order() -> None:
     )
 
 
-def test_a_newcomer_and_a_member_that_changes_sign_for_themselves() -> None:
+def test_new_or_changed_member_must_sign_ballot_epoch() -> None:
     new, changed = member("e.example"), member(D, "d2")
     kept = tuple(map(member, (A, B, C)))
     for members, signer in (((*kept, member(D), new), "e.example"), ((*kept, changed), "d2")):
@@ -469,7 +467,7 @@ def test_a_newcomer_and_a_member_that_changes_sign_for_themselves() -> None:
     assert list(verify_successor(BALLOTING, without, commits(without, A, B, C)).members) == [A, B, C]
 
 
-def test_an_epoch_has_one_way_on() -> None:
+def test_rejects_unanimous_successor_when_ballots_are_enabled() -> None:
     """With keys for ballots a ballot chooses its successor, and without them all members do."""
     unanimous = after(BALLOTING, with_ballots(*map(member, FOUR)), *FOUR)
     refused(unanimous, "epoch_wrong", BALLOTING)
@@ -477,7 +475,7 @@ def test_an_epoch_has_one_way_on() -> None:
         verify_successor(BALLOTING, unanimous, commits(unanimous, *FOUR))
 
 
-def test_a_chain_is_read_with_the_commits_of_all_its_epochs() -> None:
+def test_chain_requires_commits_for_every_ballot_epoch() -> None:
     first = next_one(A, B, C)
     state = verify_successor(BALLOTING, first, commits(first, A, B, C))
     second = after(state, with_ballots(*map(member, FOUR), certificate="ballot"), B, C, D, author=B)

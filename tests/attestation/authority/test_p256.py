@@ -70,7 +70,7 @@ class Device:
 
 
 @pytest.mark.slow
-def test_wycheproof_agrees_and_only_the_low_s_counts():
+def test_matches_wycheproof_and_accepts_only_low_s():
     fetched = ROOT / ".venv-wycheproof/ecdsa_secp256r1_sha256_p1363_test.json"
     file = Path(os.environ.get("COMITY_P256_VECTORS", fetched))
     if not file.exists():
@@ -92,7 +92,7 @@ def test_wycheproof_agrees_and_only_the_low_s_counts():
     assert min(counts.values()) > 20
 
 
-def test_a_signature_has_one_form():
+def test_rejects_non_canonical_signature():
     device = Device()
     signature = device.sign(b"admit this")
     assert verify_signature(device.public_key, b"admit this", signature)
@@ -101,7 +101,7 @@ def test_a_signature_has_one_form():
         assert not verify_signature(device.public_key, b"admit this", other)
 
 
-def test_a_key_has_one_form():
+def test_rejects_non_canonical_key():
     device = Device()
     field = 2**256 - 2**224 + 2**192 + 2**96 - 1
     assert find_key_problem(device.public_key) is None
@@ -128,7 +128,7 @@ def mixed(tmp_path):
     return sign_draft(file, author, card, now), author, card, south
 
 
-def test_one_coalition_mixes_both_suites_and_signing_twice_changes_nothing(mixed):
+def test_coalition_can_mix_suites_and_signing_is_idempotent(mixed):
     file, author, card, south = mixed
     assert sign_draft(file, author, card, int(time.time())) == file
     founded = sign_coalition_file(file, south)
@@ -142,7 +142,7 @@ def test_one_coalition_mixes_both_suites_and_signing_twice_changes_nothing(mixed
     )
 
 
-def test_a_node_cannot_have_a_p256_key(mixed):
+def test_rejects_p256_node_key(mixed):
     file, author, card, south = mixed
     founded, wrong = sign_coalition_file(file, south), replace(card, node_key=Device().public_key)
     certificate = sign_node_certificate(
@@ -162,7 +162,7 @@ def test_a_node_cannot_have_a_p256_key(mixed):
 
 
 @pytest.mark.parametrize(("members", "is_refused"), [(FOUR_MEMBERS[:1], False), (FOUR_MEMBERS[:2], True)])
-def test_partners_have_to_upgrade_before_a_draft_turns_the_suite_on(tmp_path, members, is_refused):
+def test_enabling_p256_requires_partners_to_upgrade_first(tmp_path, members, is_refused):
     homes, now = [create_member(tmp_path, member) for member in members], int(time.time())
     author, file = (
         create_signing_context(homes[0]).load_organization_identity(None, None),

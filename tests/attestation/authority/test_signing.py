@@ -72,7 +72,7 @@ def openssl_accepts(key_bytes: bytes, signature: bytes, message: bytes = MESSAGE
 # The rule
 
 
-def test_wycheproof_agrees(vectors: Path) -> None:
+def test_verification_matches_wycheproof_vectors(vectors: Path) -> None:
     suite: dict[str, Any] = json.loads(
         (vectors / "ed25519" / "wycheproof_ed25519_test.json").read_text(encoding="utf-8")
     )
@@ -91,7 +91,7 @@ def test_wycheproof_agrees(vectors: Path) -> None:
 
 @pytest.mark.slow
 @given(st.binary(min_size=32, max_size=32), st.binary(max_size=200))
-def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes) -> None:
+def test_signature_is_deterministic_and_also_verifies_with_openssl(seed: bytes, message: bytes) -> None:
     signer = SigningKey.from_seed(seed)
     signature = signer.sign(message)
     assert verify_signature(signer.public_key, message, signature)
@@ -100,19 +100,19 @@ def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes)
 
 
 @given(at=st.integers(0, 63), bit=st.integers(0, 7), in_message=st.booleans())
-def test_no_bit_of_a_signature_or_message_can_change(at: int, bit: int, *, in_message: bool) -> None:
+def test_bit_flip_in_signature_or_message_fails_verification(at: int, bit: int, *, in_message: bool) -> None:
     message, signature = bytearray(64), bytearray(SIGNER.sign(bytes(64)))
     (message if in_message else signature)[at] ^= 1 << bit
     assert not verify_signature(SIGNER.public_key, bytes(message), bytes(signature))
 
 
-def test_s_is_below_the_order_of_the_group() -> None:
+def test_rejects_s_above_group_order() -> None:
     signature = SIGNER.sign(MESSAGE)
     more = int.from_bytes(signature[32:], "little") + ORDER
     assert not verify_signature(SIGNER.public_key, MESSAGE, signature[:32] + more.to_bytes(32, "little"))
 
 
-def test_r_with_a_part_of_small_order_is_refused() -> None:
+def test_rejects_r_with_small_order_component() -> None:
     """The equation holds only when it is multiplied by the cofactor; this rule does not multiply."""
     point = base_times(12345)
     assert verify_signature(
@@ -123,21 +123,21 @@ def test_r_with_a_part_of_small_order_is_refused() -> None:
     assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
-def test_r_of_small_order_is_refused_although_openssl_accepts_it() -> None:
+def test_rejects_small_order_r_that_openssl_accepts() -> None:
     signature = crafted(IDENTITY, 0, SIGNER.public_key.value, scalar_of(SEED))
     assert openssl_accepts(SIGNER.public_key.value, signature)
     assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
 @pytest.mark.parametrize("length", [0, 1, 32, 63, 65, 4_096])
-def test_a_signature_has_64_bytes(length: int) -> None:
+def test_signature_must_be_64_bytes(length: int) -> None:
     assert not verify_signature(SIGNER.public_key, MESSAGE, (SIGNER.sign(MESSAGE) * 64)[:length])
 
 
 # Keys
 
 
-def test_a_key_that_signs_every_message_for_openssl_is_refused() -> None:
+def test_rejects_identity_key_that_openssl_accepts() -> None:
     """The trap: under the identity as key, OpenSSL accepts one signature for every message."""
     signature = crafted(base_times(7), 7, IDENTITY, 0)
     for message in (b"", MESSAGE, b"anything else"):
@@ -168,32 +168,32 @@ def small_order_keys() -> list[bytes]:
 
 
 @pytest.mark.parametrize("value", small_order_keys(), ids=lambda value: value.hex()[:8] + value.hex()[-4:])
-def test_a_key_of_small_order_is_not_admitted(value: bytes) -> None:
+def test_rejects_small_order_key(value: bytes) -> None:
     assert find_key_problem(public(value)) is not None
     assert not verify_signature(public(value), MESSAGE, crafted(base_times(7), 7, value, 0))
 
 
-def test_a_key_with_a_part_of_small_order_is_not_admitted() -> None:
+def test_rejects_key_with_small_order_component() -> None:
     mixed = nacl.bindings.crypto_core_ed25519_add(SIGNER.public_key.value, TORSION)
     assert find_key_problem(public(mixed)) is not None
 
 
 @pytest.mark.parametrize("y", [FIELD, FIELD + 3, FIELD + 18, 2**255 - 1])
-def test_a_key_that_is_not_written_canonically_is_not_admitted(y: int) -> None:
+def test_rejects_non_canonical_key_encoding(y: int) -> None:
     for sign in (0, 1 << 255):
         assert find_key_problem(public((y | sign).to_bytes(32, "little"))) is not None
 
 
-def test_a_key_that_is_no_point_is_not_admitted() -> None:
+def test_rejects_key_that_is_not_on_curve() -> None:
     assert find_key_problem(public((2).to_bytes(32, "little"))) is not None
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
-def test_a_key_has_32_bytes(length: int) -> None:
+def test_key_must_be_32_bytes(length: int) -> None:
     assert "32 bytes" in (find_key_problem(public(b"\x01" * length)) or "")
 
 
-def test_an_unknown_suite_is_not_admitted() -> None:
+def test_rejects_key_with_unknown_suite() -> None:
     good = SIGNER.public_key.value
     assert find_key_problem(PublicKey(suite="ed25519ph", value=good)) is not None
     assert not verify_signature(
@@ -202,18 +202,18 @@ def test_an_unknown_suite_is_not_admitted() -> None:
 
 
 @pytest.mark.parametrize("name", [NORTH, SOUTH, "anybody"])
-def test_an_honest_key_is_admitted(name: str) -> None:
+def test_accepts_valid_key(name: str) -> None:
     assert find_key_problem(derive_sample_key(name).public_key) is None
 
 
-def test_the_id_of_a_key_names_suite_and_key() -> None:
+def test_key_id_hashes_suite_and_key_bytes() -> None:
     its_key = SIGNER.public_key
     assert compute_key_id(its_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + its_key.value).digest()
     # The zero byte keeps suite and key apart.
     assert compute_key_id(PublicKey("a", b"b" * 4)) != compute_key_id(PublicKey("ab", b"b" * 3))
 
 
-def test_a_secret_shows_nowhere() -> None:
+def test_seed_is_not_exposed_in_repr_or_errors() -> None:
     for text in (repr(SIGNER), str(SIGNER), f"{SIGNER}"):
         assert SEED.hex() not in text
         assert SEED.hex()[:16] not in text
@@ -225,7 +225,7 @@ def test_a_secret_shows_nowhere() -> None:
 # Records
 
 
-def test_a_record_signs_its_pre_authentication_encoding() -> None:
+def test_record_signature_covers_pre_authentication_encoding() -> None:
     vote = build_sample_records()["vote"]
     signer = SigningKey.from_seed(derive_sample_seed(f"{NORTH}/node/n1"))
     signed = encode_dsse_pae("application/vnd.comity.record.v1+msgpack", vote.header_bytes)
@@ -234,7 +234,7 @@ def test_a_record_signs_its_pre_authentication_encoding() -> None:
     assert not verify_signature(signer.public_key, vote.header_bytes, vote.signatures[0].value)
 
 
-def test_signatures_are_added_once_and_in_order() -> None:
+def test_added_signatures_are_deduplicated_and_sorted() -> None:
     genesis = build_sample_records()["epoch"]
     alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
     both = {name: add_signature(alone, derive_sample_key(name)) for name in (NORTH, SOUTH)}
@@ -246,7 +246,7 @@ def test_signatures_are_added_once_and_in_order() -> None:
     )
 
 
-def test_copies_of_one_record_merge_and_others_do_not() -> None:
+def test_signatures_merge_only_between_copies_of_same_record() -> None:
     genesis = build_sample_records()["epoch"]
     halves = [assemble_record(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures]
     assert merge_signatures(*halves) == merge_signatures(*halves[::-1]) == genesis

@@ -82,7 +82,7 @@ def by(pen: SampleSigner, kind: str, **header: Any) -> SignedRecord:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", sorted(set(RECORDS) - {"epoch"}))
-def test_every_specimen_verifies(kind: str) -> None:
+def test_sample_record_of_every_kind_verifies(kind: str) -> None:
     directory = full_directory()
     # The specimens of ballots are signed with the organizations' own keys.
     members = decode_body(GENESIS).members
@@ -101,7 +101,7 @@ def test_every_specimen_verifies(kind: str) -> None:
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("kind", sorted(set(RECORDS) - {"epoch"}))
 @pytest.mark.parametrize("role", ROLES)
-def test_a_key_of_the_wrong_role_signs_nothing(kind: str, role: str) -> None:
+def test_rejects_record_signed_by_wrong_role(kind: str, role: str) -> None:
     signer = KINDS[kind].signer
     record = by(ROLES[role], kind)
     if signer in ("any", role):
@@ -112,18 +112,18 @@ def test_a_key_of_the_wrong_role_signs_nothing(kind: str, role: str) -> None:
         refused(record, "author_wrong")
 
 
-def test_an_epoch_is_verified_by_its_chain_and_not_here() -> None:
+def test_epoch_cannot_be_verified_as_ordinary_record() -> None:
     alone = assemble_record(GENESIS.header_bytes, GENESIS.body_bytes, GENESIS.signatures[:1])
     with pytest.raises(VerificationError):
         verify_record(alone, full_directory())
     refused(GENESIS, "signatures_many")
 
 
-def test_one_signature_is_due() -> None:
+def test_rejects_record_with_multiple_signatures() -> None:
     refused(add_signature(RECORDS["vote"], derive_sample_key(SOUTH)), "signatures_many")
 
 
-def test_the_signature_is_the_authors() -> None:
+def test_rejects_signature_not_made_by_author() -> None:
     vote = RECORDS["vote"]
     other = add_signature(vote, derive_sample_key(NORTH)).signatures
     foreign = tuple(s for s in other if s.key == derive_sample_key(NORTH).key_id)
@@ -131,7 +131,7 @@ def test_the_signature_is_the_authors() -> None:
 
 
 @pytest.mark.parametrize("part", ["value", "suite", "header"])
-def test_a_signature_over_something_else_is_refused(part: str) -> None:
+def test_rejects_tampered_signature_or_header(part: str) -> None:
     vote = RECORDS["vote"]
     signature = vote.signatures[0]
     header_bytes = vote.header_bytes
@@ -146,7 +146,7 @@ def test_a_signature_over_something_else_is_refused(part: str) -> None:
     refused(assemble_record(header_bytes, vote.body_bytes, (signature,)), "signature_wrong")
 
 
-def test_a_signature_over_the_bare_header_is_none() -> None:
+def test_rejects_signature_over_header_without_payload_type() -> None:
     """What is signed names the payload type, so that nothing signed elsewhere can pass for a record."""
     vote = RECORDS["vote"]
     bare = type(vote.signatures[0])(
@@ -158,13 +158,13 @@ def test_a_signature_over_the_bare_header_is_none() -> None:
 # Who answers for whom
 
 
-def test_a_key_that_nobody_vouched_for_is_unknown() -> None:
+def test_uncertified_key_is_unknown() -> None:
     refused(RECORDS["vote"], "key_unknown", members_of(GENESIS))
     stranger = SampleSigner(NORTH, "stranger", None, GENESIS.id)
     refused(by(stranger, "policy"), "key_unknown")
 
 
-def test_a_member_does_not_speak_for_another() -> None:
+def test_member_cannot_sign_for_another_member() -> None:
     """South's key under North's name, with and without South's own certificate as authority."""
     south_node = build_node_certificate(SOUTH, GENESIS.id)
     refused(by(SampleSigner(NORTH, SOUTH, None, GENESIS.id), "policy"), "key_unknown")
@@ -172,7 +172,7 @@ def test_a_member_does_not_speak_for_another() -> None:
     refused(by(SampleSigner(SOUTH, f"{NORTH}/node/n1", CERTIFICATE.id, GENESIS.id), "vote"), "key_unknown")
 
 
-def test_an_authority_vouches_for_its_own_key_only() -> None:
+def test_authority_certifies_only_its_own_key() -> None:
     refused(
         by(SampleSigner(NORTH, f"{NORTH}/operator/7f3a", CERTIFICATE.id, GENESIS.id), "launch_ticket"),
         "key_unknown",
@@ -181,19 +181,19 @@ def test_an_authority_vouches_for_its_own_key_only() -> None:
     refused(by(SampleSigner(NORTH, f"{NORTH}/node/n1", None, GENESIS.id), "vote"), "key_unknown")
 
 
-def test_a_record_that_vouches_for_nothing_is_no_authority() -> None:
+def test_policy_record_cannot_serve_as_authority() -> None:
     directory = full_directory()
     policy = verify_record(RECORDS["policy"], directory)
     directory.add_certified_key(policy)
     refused(by(SampleSigner(NORTH, NORTH, policy.id, GENESIS.id), "policy"), "key_unknown", directory)
 
 
-def test_a_stranger_to_the_coalition_signs_nothing() -> None:
+def test_rejects_record_from_non_member() -> None:
     refused(by(SampleSigner("stranger.example", "stranger", None, GENESIS.id), "policy"), "key_unknown")
 
 
 @pytest.mark.parametrize("kind", ["node_certificate", "credential"])
-def test_a_member_names_keys_of_its_own_only(kind: str) -> None:
+def test_member_cannot_certify_another_members_identity(kind: str) -> None:
     body: Any = decode_body(RECORDS[kind])
     field = "node" if kind == "node_certificate" else "subject"
     foreign = msgspec.structs.replace(body, **{field: f"spiffe://{SOUTH}/x/y"})
@@ -210,19 +210,19 @@ def test_a_member_names_keys_of_its_own_only(kind: str) -> None:
     ],
     ids=["identity", "short", "suite"],
 )
-def test_a_key_is_checked_when_it_is_admitted(kind: str, bad: PublicKey) -> None:
+def test_rejects_certificate_or_credential_with_inadmissible_key(kind: str, bad: PublicKey) -> None:
     body: Any = decode_body(RECORDS[kind])
     refused(OWNER.write(kind, msgspec.structs.replace(body, key=bad)), "key_inadmissible")
 
 
-def test_a_body_of_another_form_is_no_record() -> None:
+def test_rejects_body_with_wrong_schema() -> None:
     data = encode(OwnerPolicy(SALT, ()))
     header = OWNER.build_header("policy", data)
     with pytest.raises(DecodeError, match="not a Policy"):
         verify_record(sign_record(header, data, derive_sample_key(NORTH)), full_directory())
 
 
-def test_a_record_whose_body_is_gone_is_not_verified() -> None:
+def test_rejects_record_with_erased_body() -> None:
     erased = assemble_record(RECORDS["vote"].header_bytes, None, RECORDS["vote"].signatures)
     with pytest.raises(DecodeError, match="has no body"):
         verify_record(erased, full_directory())
@@ -262,7 +262,7 @@ def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, SampleSigner]:
         ([(10, 20), (30, 40)], (30, 20)),
     ],
 )
-def test_a_key_is_in_force_while_everything_above_it_is(
+def test_key_validity_is_intersection_of_delegation_chain(
     windows: list[tuple[int, int]], valid: tuple[int, int]
 ) -> None:
     directory, pen = chain(*windows)
@@ -273,12 +273,12 @@ def test_a_key_is_in_force_while_everything_above_it_is(
         assert verified.is_in_force(t) == all(begins <= t < ends for begins, ends in windows)
 
 
-def test_an_organizations_own_key_is_in_force_without_end() -> None:
+def test_organization_key_never_expires() -> None:
     verified = verify_record(RECORDS["policy"], full_directory())
     assert (verified.valid_from, verified.valid_until) == (0, INT_MAX)
 
 
-def test_an_expired_key_still_verifies_and_carries_its_window() -> None:
+def test_expired_key_verifies_and_reports_validity_window() -> None:
     """Times are judged with the rest: genuine yesterday is genuine today."""
     body: Any = decode_body(CERTIFICATE)
     record = OWNER.write("node_certificate", msgspec.structs.replace(body, not_before=0, not_after=T0 - YEAR))
@@ -291,7 +291,7 @@ def test_an_expired_key_still_verifies_and_carries_its_window() -> None:
     assert not verified.is_in_force(T0)
 
 
-def test_the_order_of_arrival_does_not_matter() -> None:
+def test_validity_is_independent_of_certificate_arrival_order() -> None:
     """Two certificates for one key: each record is as good as the authority that it names itself."""
     body: Any = decode_body(CERTIFICATE)
     short = OWNER.write("node_certificate", msgspec.structs.replace(body, not_after=T0))
@@ -308,7 +308,7 @@ def test_the_order_of_arrival_does_not_matter() -> None:
         assert ends == [T0 + YEAR, T0]
 
 
-def test_whether_an_authority_is_known_is_told() -> None:
+def test_key_directory_reports_missing_authority() -> None:
     directory = members_of(GENESIS)
     assert directory.find_missing_authority(RECORDS["policy"]) is None
     assert directory.find_missing_authority(RECORDS["vote"]) == RECORDS["vote"].header.authority
@@ -322,7 +322,7 @@ def test_whether_an_authority_is_known_is_told() -> None:
 # Epoch signatures
 
 
-def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
+def test_epoch_requires_valid_signatures_by_listed_keys() -> None:
     keys = {derive_sample_key(name).key_id: derive_sample_key(name).public_key for name in (NORTH, SOUTH)}
     assert verify_epoch(GENESIS, keys).role == "members"
     with pytest.raises(VerificationError, match="key_unknown"):
@@ -336,7 +336,7 @@ def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
 # Authors
 
 
-def test_an_author_writes_the_same_record_for_the_same_words() -> None:
+def test_record_salt_is_deterministic_per_identity_and_content() -> None:
     author = SigningIdentity(NORTH, derive_sample_key(NORTH), b"s" * 32, None, GENESIS.id)
     body = OwnerPolicy(salt=NO_SALT, consents=())
     one, other = (author.create_record("owner_policy", body, T0, name="owner", number=n) for n in (1, 2))
@@ -349,7 +349,7 @@ def test_an_author_writes_the_same_record_for_the_same_words() -> None:
     assert verify_record(one, full_directory()).role == "organization"
 
 
-def test_a_salt_that_an_epoch_names_is_kept() -> None:
+def test_exact_write_preserves_body_salt() -> None:
     author = SigningIdentity(NORTH, derive_sample_key(NORTH), b"s" * 32, None, GENESIS.id)
     body = decode_body(RECORDS["policy"])
     record = author.create_presalted_record("policy", body, T0, name="policy")
@@ -374,7 +374,7 @@ def constructions(source: str) -> list[int]:
 
 
 @pytest.mark.slow
-def test_only_verification_makes_verified_records() -> None:
+def test_only_verification_module_constructs_verified_records() -> None:
     makers = {
         str(path.relative_to(ROOT))
         for room in ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
@@ -394,6 +394,6 @@ def test_only_verification_makes_verified_records() -> None:
         "from comity.protocol.serialization.verified import VerifiedRecord as Record",
     ],
 )
-def test_a_forged_verified_record_would_be_seen(source: str) -> None:
+def test_source_scan_detects_verified_record_construction(source: str) -> None:
     assert constructions(source) == [1]
     assert constructions("isinstance(x, VerifiedRecord)") == []

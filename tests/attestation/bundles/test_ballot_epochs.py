@@ -22,7 +22,7 @@ from next_epochs import (
 )
 
 
-def test_a_decision_under_a_chosen_epoch_is_judged_again() -> None:
+def test_decision_under_ballot_epoch_is_reevaluated() -> None:
     world = build_world_after_ballot()
     north = world[NORTH]
     made = north.record_materialization(obtain_permit(world, north.intent("patients")))
@@ -31,7 +31,7 @@ def test_a_decision_under_a_chosen_epoch_is_judged_again() -> None:
     assert (report.level, report.kinds["commit"]) == ("re-judged", 3)
 
 
-def test_members_that_changed_after_the_epoch_of_the_roots_are_named() -> None:
+def test_reports_membership_changes_since_roots_epoch() -> None:
     bundle, newest = build_bundle_after_two_ballots()
     earlier = msgspec.structs.replace(newest, epoch_number=0, epoch=newest.coalition)
     (changed,) = verify_bundle(bundle.to_bytes(), earlier, ENGINES).members_changed
@@ -39,7 +39,7 @@ def test_members_that_changed_after_the_epoch_of_the_roots_are_named() -> None:
     assert verify_bundle(bundle.to_bytes(), newest, ENGINES).members_changed == ()
 
 
-def test_a_member_with_another_key_than_in_the_epoch_of_the_roots_is_named() -> None:
+def test_reports_member_key_changes_since_roots_epoch() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     members = tuple(
@@ -56,7 +56,7 @@ def test_a_member_with_another_key_than_in_the_epoch_of_the_roots_is_named() -> 
     assert (changed.joined, changed.left, changed.new_keys) == ((), (), (NORTH,))
 
 
-def test_a_commit_that_came_late_can_be_a_target() -> None:
+def test_late_commit_can_be_bundle_target() -> None:
     world = build_world_after_ballot()
     north = world[NORTH]
     (late,) = sign_ballot_commits(world, north.holdings.epoch.verified.record, (BOARD,))
@@ -66,7 +66,7 @@ def test_a_commit_that_came_late_can_be_a_target() -> None:
     assert verify_bundle(data, build_genesis_roots(world), ENGINES).targets[0]["kind"] == "commit"
 
 
-def test_a_bundle_has_exactly_the_commits_that_chose_its_epochs() -> None:
+def test_rejects_bundle_with_missing_or_extra_commits() -> None:
     """One commit less, one too many, and one of another ballot."""
     world = build_world_after_ballot()
     north, epoch = world[NORTH], world[NORTH].holdings.epoch

@@ -25,11 +25,11 @@ GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
 
 @pytest.mark.parametrize("edition", Edition)
 @pytest.mark.slow
-def test_vectors_are_those_that_the_builder_makes(edition: Edition) -> None:
+def test_shipped_vectors_match_builder_output(edition: Edition) -> None:
     assert build_conformance_bundle(edition).to_bytes() == read_conformance_vectors(edition)
 
 
-def test_engine_ids_are_held() -> None:
+def test_engine_ids_match_golden_file() -> None:
     """Another id is another engine: members must agree on it in an epoch before it may judge."""
     golden = json.loads(GOLDEN.read_text())
     found = {
@@ -42,7 +42,7 @@ def test_engine_ids_are_held() -> None:
     assert found == golden
 
 
-def test_the_oldest_engine_that_an_epoch_accepts_judges() -> None:
+def test_selects_oldest_engine_that_epoch_accepts() -> None:
     """So members vote alike while some of them are upgraded already."""
     old, new = compute_engine_id(Edition.FIRST), compute_engine_id(Edition.SECOND)
     assert select_engine([old], ENGINES) == select_engine([new, old], ENGINES) == (old, Edition.FIRST)
@@ -52,9 +52,7 @@ def test_the_oldest_engine_that_an_epoch_accepts_judges() -> None:
 
 
 @pytest.mark.parametrize("edition", Edition)
-def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
-    edition: Edition, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_computes_only_engine_id_listed_in_epoch(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     accepted, computed = compute_engine_id(edition), set()
     monkeypatch.setattr(
         engine_module,
@@ -65,7 +63,7 @@ def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
     assert computed == {edition}
 
 
-def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_id_changes_when_evaluation_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = compute_engine_id()
     original = judgement_module._build_output_state
     monkeypatch.setattr(
@@ -77,7 +75,7 @@ def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_an_engine_whose_votes_end_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_id_changes_when_vote_expiry_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = compute_engine_id()
     original = judgement_module._compute_vote_expiry
     monkeypatch.setattr(judgement_module, "_compute_vote_expiry", lambda *given: original(*given) - 1)

@@ -38,7 +38,7 @@ def reason_of(data: bytes, roots: Roots = ROOTS) -> str:
     return caught.value.reason
 
 
-def test_a_whole_bundle_is_judged_again() -> None:
+def test_complete_bundle_is_reevaluated() -> None:
     report = verify_bundle(DATA, ROOTS, ENGINES)
     assert report.level == "re-judged"
     assert report.cosigned is False
@@ -46,7 +46,7 @@ def test_a_whole_bundle_is_judged_again() -> None:
     assert report.targets[0]["asset"] == f"{INSTITUTE}/plain/pool"
 
 
-def test_votes_on_one_case_share_its_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_votes_on_same_context_share_one_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
     judged: list[EvaluationContext] = []
 
     def counted(case: EvaluationContext) -> Evaluation | EvaluationFault:
@@ -58,26 +58,26 @@ def test_votes_on_one_case_share_its_judgement(monkeypatch: pytest.MonkeyPatch) 
     assert len({case.vote_request.id for case in judged}) == len(judged) == report.votes_rejudged / 3
 
 
-def test_another_engine_only_checks_signatures() -> None:
+def test_only_signatures_are_checked_without_matching_engine() -> None:
     report = verify_bundle(DATA, ROOTS, {})
     assert report.level == "signed"
     assert report.why_not_rejudged
 
 
-def test_a_refusal_is_verified_too() -> None:
+def test_refusal_bundle_is_reevaluated() -> None:
     report = verify_bundle(STORY.export_refusal_bundle().to_bytes(), ROOTS, ENGINES)
     assert report.level == "re-judged"
     assert report.targets[0]["kind"] == "refusal"
 
 
 @pytest.mark.slow
-def test_bundle_is_the_same_every_time() -> None:
+def test_bundle_encoding_is_deterministic() -> None:
     assert PooledScenario.build().export_lineage_bundle().to_bytes() == DATA
 
 
 @pytest.mark.slow
 @given(st.integers(0, len(DATA) * 8 - 1))
-def test_any_changed_bit_is_found(position: int) -> None:
+def test_detects_any_flipped_bit(position: int) -> None:
     changed = bytearray(DATA)
     changed[position // 8] ^= 1 << (position % 8)
     with pytest.raises((DecodeError, VerificationError)):
@@ -85,7 +85,7 @@ def test_any_changed_bit_is_found(position: int) -> None:
 
 
 @pytest.mark.slow
-def test_bytes_changed_everywhere() -> None:
+def test_detects_changed_bytes_throughout_bundle() -> None:
     """Every 37th byte, each with another value: a walk over the whole bundle."""
     rng = Random(1)
     for position in range(rng.randrange(37), len(DATA), 37):
@@ -96,7 +96,7 @@ def test_bytes_changed_everywhere() -> None:
 
 
 @pytest.mark.slow
-def test_any_missing_record_is_named() -> None:
+def test_detects_any_missing_record() -> None:
     bundle = decode_bundle(DATA)
     for index in range(len(bundle.records)):
         records = bundle.records[:index] + bundle.records[index + 1 :]
@@ -106,7 +106,7 @@ def test_any_missing_record_is_named() -> None:
         }
 
 
-def test_reordered_records_are_refused() -> None:
+def test_rejects_reordered_or_duplicate_records() -> None:
     bundle = decode_bundle(DATA)
     swapped = (bundle.records[1], bundle.records[0], *bundle.records[2:])
     with pytest.raises(DecodeError, match="must be sorted by ID"):
@@ -116,7 +116,7 @@ def test_reordered_records_are_refused() -> None:
         verify_bundle(dataclasses.replace(bundle, records=twice).to_bytes(), ROOTS, ENGINES)
 
 
-def test_foreign_record_is_named() -> None:
+def test_rejects_unrelated_record() -> None:
     bundle = decode_bundle(DATA)
     stray = STORY.world[NORTH].observe(STORY.target.id, "passed")
     records = tuple(sorted((*bundle.records, stray), key=lambda r: r.id))
@@ -126,7 +126,7 @@ def test_foreign_record_is_named() -> None:
     assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "record_foreign"
 
 
-def test_bundle_that_is_its_own_root() -> None:
+def test_rejects_bundle_from_forged_coalition() -> None:
     """A whole coalition of the forger's own, under the roots of the real one."""
     own = MemoryCoalition((*sorted(STORY.world.members)[:3], "mallory.example"))
     tracked = own.decide(own[NORTH].intent("plain/a"))
@@ -137,20 +137,20 @@ def test_bundle_that_is_its_own_root() -> None:
     assert reason_of(pretended.to_bytes()) in {"roots_other", "record_foreign"}
 
 
-def test_roots_of_another_coalition() -> None:
+def test_rejects_roots_of_another_coalition() -> None:
     other = MemoryCoalition(("a.example", "b.example")).genesis.id
     roots = Roots(coalition=other, epoch_number=0, epoch=other, name="other", made=START)
     assert reason_of(DATA, roots) == "roots_other"
 
 
-def test_pin_that_the_chain_misses() -> None:
+def test_rejects_chain_without_pinned_epoch() -> None:
     missed = msgspec.structs.replace(ROOTS, epoch=sha256(b"another epoch"))
     assert reason_of(DATA, missed) == "pin_missed"
     ahead = msgspec.structs.replace(ROOTS, epoch_number=3)
     assert reason_of(DATA, ahead) == "pin_not_reached"
 
 
-def test_signature_of_another_record() -> None:
+def test_rejects_signature_copied_from_another_record() -> None:
     bundle = decode_bundle(DATA)
     one, two = bundle.records[0], bundle.records[1]
     signature = dataclasses.replace(one.signatures[0], value=two.signatures[0].value)
@@ -159,7 +159,7 @@ def test_signature_of_another_record() -> None:
     assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "signature_wrong"
 
 
-def test_vote_that_no_judgement_gives() -> None:
+def test_reevaluation_detects_votes_that_contradict_policy() -> None:
     """Three members sign what the rules do not give: signatures check, judging again does not."""
     world = MemoryCoalition()
     north = world[NORTH]
@@ -189,7 +189,7 @@ def test_vote_that_no_judgement_gives() -> None:
     assert verify_bundle(bundle.to_bytes(), build_genesis_roots(world), {}).level == "signed"
 
 
-def test_work_started_after_the_permit_ended() -> None:
+def test_rejects_work_started_after_permit_expired() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -213,7 +213,7 @@ def test_work_started_after_the_permit_ended() -> None:
     assert reason_of(bundle.to_bytes(), build_genesis_roots(world)) == "permit_expired"
 
 
-def test_two_actuations_of_one_slot() -> None:
+def test_rejects_two_materializations_of_same_version_slot() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     made = []

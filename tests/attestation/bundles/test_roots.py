@@ -50,18 +50,18 @@ made = 2026-01-01T00:00:00Z
 """
 
 
-def test_a_file_written_by_hand_is_read() -> None:
+def test_parses_handwritten_roots_file() -> None:
     assert parse_roots(TEXT_OF_EXAMPLE) == EXAMPLE
     assert parse_roots(TEXT_OF_EXAMPLE.encode()) == EXAMPLE
 
 
 @pytest.mark.slow
 @given(ROOTS)
-def test_what_is_written_is_read(roots: Roots) -> None:
+def test_roots_round_trip_through_text(roots: Roots) -> None:
     assert parse_roots(format_roots(roots)) == roots
 
 
-def test_the_fingerprint_is_the_digest_of_the_canonical_encoding() -> None:
+def test_fingerprint_is_digest_of_canonical_encoding() -> None:
     value = {
         "coalition": b"\x01" * 32,
         "epoch": b"\x02" * 32,
@@ -75,7 +75,7 @@ def test_the_fingerprint_is_the_digest_of_the_canonical_encoding() -> None:
 
 @pytest.mark.slow
 @given(ROOTS, ROOTS)
-def test_roots_differ_where_their_fingerprints_differ(left: Roots, right: Roots) -> None:
+def test_fingerprints_are_equal_only_for_equal_roots(left: Roots, right: Roots) -> None:
     assert (left == right) == (compute_roots_fingerprint(left) == compute_roots_fingerprint(right))
 
 
@@ -103,7 +103,7 @@ def test_roots_differ_where_their_fingerprints_differ(left: Roots, right: Roots)
         ("made = 1767225600", "made", "UTC"),
     ],
 )
-def test_a_wrong_value_is_named(line: str, key: str, allowed: str) -> None:
+def test_invalid_value_error_reports_key_and_allowed_values(line: str, key: str, allowed: str) -> None:
     changed = line.split(" ", maxsplit=1)[0]
     text = "\n".join(
         line if kept.startswith(f"{changed} ") else kept for kept in TEXT_OF_EXAMPLE.splitlines()
@@ -113,13 +113,13 @@ def test_a_wrong_value_is_named(line: str, key: str, allowed: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["name", "coalition", "epoch_number", "epoch", "made"])
-def test_a_missing_key_is_named(key: str) -> None:
+def test_error_reports_missing_key(key: str) -> None:
     text = "\n".join(line for line in TEXT_OF_EXAMPLE.splitlines() if not line.startswith(f"{key} "))
     with pytest.raises(ConfigError, match=f"roots.toml: {key}: required key is missing"):
         parse_roots(text)
 
 
-def test_an_unknown_key_is_an_error() -> None:
+def test_rejects_unknown_key() -> None:
     with pytest.raises(ConfigError, match="witness: unknown key"):
         parse_roots(TEXT_OF_EXAMPLE + 'witness = "x"')
 
@@ -141,33 +141,33 @@ def test_an_unknown_key_is_an_error() -> None:
         "\0",
     ],
 )
-def test_hostile_text_is_a_config_error(hostile: str | bytes) -> None:
+def test_malicious_input_raises_config_error(hostile: str | bytes) -> None:
     with pytest.raises(ConfigError, match=r"roots.toml:"):
         parse_roots(hostile)
 
 
 @pytest.mark.slow
 @given(st.one_of(st.text(max_size=300), st.binary(max_size=300)))
-def test_any_text_is_roots_or_a_config_error(text: str | bytes) -> None:
+def test_random_input_raises_config_error(text: str | bytes) -> None:
     with pytest.raises(ConfigError):
         parse_roots(text)
 
 
 @pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8")))
-def test_quoted_text_is_read_as_it_was(text: str) -> None:
+def test_quoted_string_round_trips_through_toml(text: str) -> None:
     assert parse_toml(f"a = {quote_toml_string(text)}", 10_000, "x").values == {"a": text}
 
 
 @pytest.mark.slow
 @given(st.integers(0, 253_402_300_799))
-def test_a_written_date_is_read_as_it_was(seconds: int) -> None:
+def test_date_round_trips_through_toml(seconds: int) -> None:
     assert (
         to_unix_seconds(parse_toml(f"a = {format_utc_timestamp(seconds)}", 100, "x").values["a"]) == seconds
     )
 
 
-def test_a_fingerprint_is_compared_whole_or_by_half() -> None:
+def test_fingerprint_check_requires_at_least_half_of_digits() -> None:
     """Whoever may choose roots finds some with any short beginning: 128 bits are compared at least."""
     whole = compute_roots_fingerprint(EXAMPLE).hex()
     for told in (whole, whole.upper(), f" {whole[:32]} {whole[32:]}\n", whole[:FINGERPRINT_DIGITS_MIN]):
@@ -200,11 +200,11 @@ def test_a_fingerprint_is_compared_whole_or_by_half() -> None:
         ('listen = "x"\n', "a node settings file"),
     ],
 )
-def test_a_file_of_another_kind_is_called_what_it_is(text: str, said: str) -> None:
+def test_error_identifies_wrong_file_type(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=f"my roots: expected a roots file, but this is {said}"):
         parse_roots(text, "my roots")
 
 
-def test_what_is_no_text_is_no_roots_file() -> None:
+def test_rejects_non_utf8_file() -> None:
     with pytest.raises(ConfigError, match="Expected a roots file: my roots:1: the file is not valid UTF-8"):
         parse_roots(b"\xff\x00", "my roots")

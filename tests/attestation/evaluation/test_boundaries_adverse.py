@@ -99,7 +99,7 @@ def table() -> Table:
 # What concerns an ask
 
 
-def test_what_falls_with_its_authority_brings_its_authority_in(table: Table) -> None:
+def test_affected_ids_include_authorities_except_for_lineage_records(table: Table) -> None:
     institute = table.institute
     made = table.verified(table.made())
     ticket = table.verified(institute.ticket("automation/main", ["plain/a"]))
@@ -122,14 +122,14 @@ def test_what_falls_with_its_authority_brings_its_authority_in(table: Table) -> 
     }
 
 
-def test_the_organizations_own_records_bring_no_authority_in(table: Table) -> None:
+def test_organization_signed_record_adds_no_authority_to_affected_ids(table: Table) -> None:
     link = table.verified(table.institute.credential("operator/a"))
     assert link.authority is None
     assert collect_relevant_ids((link,), link, link) == {link.id}
 
 
 @pytest.mark.parametrize("of", ["intent", "ask"])
-def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> None:
+def test_revoking_certificate_of_intent_or_vote_request_takes_effect(table: Table, of: str) -> None:
     """Each by itself: another node may ask for what one node filed."""
     second = table.institute.certify("n2")
     table.verified(second)
@@ -141,7 +141,7 @@ def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> 
     assert found.voided == {second.id: "revoked"}
 
 
-def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
+def test_only_committed_materialization_has_version_slot(table: Table) -> None:
     made = table.verified(table.made())
     assert get_version_slot(made) == (INSTITUTE, f"{INSTITUTE}/plain/made", "", 1)
     assert get_version_slot(table.intent) is None
@@ -157,7 +157,7 @@ def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
     assert get_version_slot(observed) is None
 
 
-def test_each_effect_by_itself_makes_another_judgement() -> None:
+def test_any_single_adverse_effect_affects_evaluation() -> None:
     assert not AdverseEffects().has_effect()
     assert AdverseEffects(voided={b"a": "revoked"}).has_effect()
     assert AdverseEffects(findings_by_id={b"a": (refuse("observation_failed"),)}).has_effect()
@@ -166,7 +166,7 @@ def test_each_effect_by_itself_makes_another_judgement() -> None:
 # Who takes back what
 
 
-def test_taking_back_says_so(table: Table) -> None:
+def test_revocation_marks_credential_as_revoked(table: Table) -> None:
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
     found = table.weigh([record], [link])
@@ -175,7 +175,7 @@ def test_taking_back_says_so(table: Table) -> None:
     assert not found.findings_by_id
 
 
-def test_what_was_decided_and_done_cannot_be_taken_back(table: Table) -> None:
+def test_votes_permits_starts_and_materializations_cannot_be_revoked(table: Table) -> None:
     """Votes, permits, starts and actuations stand, whoever would take them back."""
     made = table.verified(table.made())
     permit = table.verified(table.institute.holdings.get(made.body.permit).record)
@@ -188,7 +188,7 @@ def test_what_was_decided_and_done_cannot_be_taken_back(table: Table) -> None:
             assert table.weigh([taken_back(author, done.id)], [done.record]) == AdverseEffects()
 
 
-def test_who_may_take_back_what_a_holder_signed(table: Table) -> None:
+def test_only_organization_signer_or_delegators_can_revoke_ticket(table: Table) -> None:
     """The organization, the signer, and every key above it; nobody else of the same member, and no other member."""
     institute = table.institute
     top = institute.credential("operator/top", delegations=3)
@@ -216,14 +216,14 @@ def test_who_may_take_back_what_a_holder_signed(table: Table) -> None:
     )
 
 
-def test_what_nobody_relies_on_is_not_concerned(table: Table) -> None:
+def test_revoking_non_dependency_has_no_effect(table: Table) -> None:
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
     assert table.weigh([record]) == AdverseEffects()
     assert table.weigh([record], known=[link]) == AdverseEffects()
 
 
-def test_one_record_acts_on_each_subject_that_it_names(table: Table) -> None:
+def test_revocation_applies_to_each_relevant_subject(table: Table) -> None:
     """A subject that is not concerned hides no other."""
     links = [table.institute.credential(f"operator/{n}") for n in range(4)]
     body = Revocation(salt=NO_SALT, reason="key_lost")
@@ -235,13 +235,13 @@ def test_one_record_acts_on_each_subject_that_it_names(table: Table) -> None:
     assert found.ids == (record.id,)
 
 
-def test_the_intent_and_the_ask_can_be_taken_back(table: Table) -> None:
+def test_intent_can_be_revoked_but_vote_request_cannot(table: Table) -> None:
     for record in (table.intent, table.ask):
         found = table.weigh([taken_back(table.institute.owner, record.id)])
         assert found.voided == ({record.id: "revoked"} if record is table.intent else {})
 
 
-def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
+def test_node_can_revoke_only_its_own_records(table: Table) -> None:
     """Under its own key; another node of the member is not asked."""
     second = table.institute.certify("n2")
     table.verified(second)
@@ -253,7 +253,7 @@ def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
     assert table.weigh([taken_back(other, evidence.id)], [evidence]) == AdverseEffects()
 
 
-def test_a_certificate_that_is_not_at_hand_cannot_be_struck(table: Table) -> None:
+def test_revoking_unknown_certificate_has_no_effect(table: Table) -> None:
     record = taken_back(table.institute.owner, table.institute.certificate.id)
     assert table.weigh([record]) == AdverseEffects()
     assert table.weigh([record], known=[table.institute.certificate]).has_effect()
@@ -262,7 +262,7 @@ def test_a_certificate_that_is_not_at_hand_cannot_be_struck(table: Table) -> Non
 # Who reports
 
 
-def test_a_report_against_the_ask_changes_nothing(table: Table) -> None:
+def test_report_against_vote_request_has_no_effect(table: Table) -> None:
     assert table.weigh([table.said_of(table.ask.id)]) == AdverseEffects()
 
 
@@ -277,7 +277,7 @@ def test_a_report_against_the_ask_changes_nothing(table: Table) -> None:
         (SOUTH, (BOARD,), False),
     ],
 )
-def test_writer_owner_and_observer_report_what_was_made(
+def test_only_writer_owner_or_observer_can_report_materialization(
     table: Table, by: str, observers: tuple[str, ...], *, counts: bool
 ) -> None:
     made = table.verified(table.made())
@@ -304,7 +304,7 @@ def _again(table: Table, made: VerifiedRecord[Any], state: GovernanceState) -> S
 
 
 @pytest.mark.parametrize("outcome", ["failed", "disputed", "withdrawn"])
-def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(table: Table, outcome: str) -> None:
+def test_only_author_can_retract_observation(table: Table, outcome: str) -> None:
     passed = table.world[NORTH].observe(table.intent.id, "passed")
     said = table.said_of(passed.id, NORTH, outcome)
     found = table.weigh([said], [passed])
@@ -313,7 +313,7 @@ def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(table: Ta
     assert table.weigh([table.said_of(passed.id, SOUTH, outcome)], [passed]) == AdverseEffects()
 
 
-def test_several_reports_are_all_told(table: Table) -> None:
+def test_multiple_reports_each_add_a_cause(table: Table) -> None:
     reports = [table.said_of(table.intent.id, INSTITUTE, outcome) for outcome in ("failed", "disputed")]
     found = table.weigh(reports)
     assert {f.cause.code for f in found.findings_by_id[table.intent.id]} == {
@@ -323,13 +323,13 @@ def test_several_reports_are_all_told(table: Table) -> None:
     assert found.ids == tuple(sorted(report.id for report in reports))
 
 
-def test_adverse_record_without_an_outcome_does_nothing(table: Table) -> None:
+def test_adverse_record_without_outcome_has_no_effect(table: Table) -> None:
     body = MisbehaviorProof(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
     record = table.institute.node.create_record("misbehaviour", body, START, subject=(table.intent.id,))
     assert table.weigh([record]) == AdverseEffects()
 
 
-def test_adverse_record_that_is_relied_on_acts_and_is_not_named(table: Table) -> None:
+def test_adverse_dependency_takes_effect_without_being_listed_in_vote(table: Table) -> None:
     """Whoever judges again sees it in the ask."""
     said = table.said_of(table.intent.id)
     found = table.weigh([], [said])
@@ -342,7 +342,7 @@ def test_adverse_record_that_is_relied_on_acts_and_is_not_named(table: Table) ->
 # What falls with what
 
 
-def test_what_hangs_on_a_struck_credential_falls_to_the_last_link(table: Table) -> None:
+def test_revocation_cascades_through_whole_delegation_chain(table: Table) -> None:
     institute = table.institute
     links = [
         institute.credential(
@@ -358,7 +358,7 @@ def test_what_hangs_on_a_struck_credential_falls_to_the_last_link(table: Table) 
     assert len(found.ids) == 1
 
 
-def test_what_falls_is_followed_so_many_links_and_no_further(table: Table) -> None:
+def test_revocation_cascade_stops_at_depth_limit(table: Table) -> None:
     """Whoever judges again follows as many: the number is part of the rule."""
     below = CHAIN_MAX + 3
     links = [
@@ -371,7 +371,7 @@ def test_what_falls_is_followed_so_many_links_and_no_further(table: Table) -> No
     assert set(found.voided) == {link.id for link in links[: CHAIN_MAX + 2]}
 
 
-def test_lineage_does_not_fall_with_a_certificate(table: Table) -> None:
+def test_certificate_revocation_does_not_cascade_to_lineage(table: Table) -> None:
     made = table.made()
     certificate = table.institute.certificate
     evidence = table.institute.evidence(table.intent.record)
@@ -379,7 +379,7 @@ def test_lineage_does_not_fall_with_a_certificate(table: Table) -> None:
     assert found.voided == {certificate.id: "revoked", evidence.id: "revoked"}
 
 
-def test_what_fell_with_its_authority_is_struck_by_no_report(table: Table) -> None:
+def test_cascaded_revocation_takes_precedence_over_withdrawal(table: Table) -> None:
     link = table.institute.credential("operator/a")
     approval = table.institute.approve("operator/a", table.intent.record)
     back, withdrawn = (
@@ -395,7 +395,7 @@ def test_what_fell_with_its_authority_is_struck_by_no_report(table: Table) -> No
 # What may stand only once
 
 
-def test_rivals_strike_each_other_whether_relied_on_or_held(table: Table) -> None:
+def test_conflicting_owner_policies_cancel_each_other(table: Table) -> None:
     south = table.world[SOUTH]
     one = south.owner_policy(3, released=("standing", START + YEAR))
     two = south.owner_policy(3, released=("standing", START + YEAR - 1))
@@ -407,7 +407,7 @@ def test_rivals_strike_each_other_whether_relied_on_or_held(table: Table) -> Non
     assert table.weigh([one], [one]) == AdverseEffects(), "nothing is its own rival"
 
 
-def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse(table: Table) -> None:
+def test_newer_owner_policy_supersedes_older(table: Table) -> None:
     south = table.world[SOUTH]
     old, new = south.owner_policy(3), south.owner_policy(4)
     found = table.weigh([new], [old])
@@ -431,7 +431,7 @@ def test_older_owner_policy_that_was_revoked_stays_revoked(table: Table) -> None
         assert set(found.replacements) == {new.id}
 
 
-def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: Table) -> None:
+def test_other_record_kind_with_same_name_does_not_supersede_owner_policy(table: Table) -> None:
     south = table.world[SOUTH]
     policy = south.owner_policy(4)
     body = table.verified(south.credential("operator/a")).body
@@ -443,7 +443,7 @@ def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: 
         assert table.weigh([named], [policy]) == AdverseEffects()
 
 
-def test_adverse_records_are_no_rivals(table: Table) -> None:
+def test_adverse_records_with_same_number_do_not_conflict(table: Table) -> None:
     link = table.institute.credential("operator/a")
     twins = [
         table.institute.owner.create_record(
@@ -460,7 +460,7 @@ def test_adverse_records_are_no_rivals(table: Table) -> None:
         assert table.weigh(twins, relied).voided == {link.id: "revoked"}
 
 
-def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
+def test_start_records_with_same_number_do_not_conflict(table: Table) -> None:
     """A name that a node gives its starts makes them no rivals."""
     start = table.verified(table.institute.holdings.get(table.verified(table.made()).body.start).record)
     twins = [
@@ -477,7 +477,7 @@ def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
     assert table.weigh(twins[1:], twins[:1]) == AdverseEffects()
 
 
-def test_two_of_one_slot_strike_each_other(table: Table) -> None:
+def test_two_materializations_of_same_slot_cancel_each_other(table: Table) -> None:
     one, two = table.made("one"), table.made("two")
     found = table.weigh([two], [one])
     assert found.voided == {one.id: "slot_twice", two.id: "slot_twice"}
@@ -489,7 +489,7 @@ def test_two_of_one_slot_strike_each_other(table: Table) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [ADVERSE_PER_VOTE_MAX - 1, ADVERSE_PER_VOTE_MAX, ADVERSE_PER_VOTE_MAX + 3])
-def test_what_a_vote_cannot_name_has_no_effect(table: Table, count: int) -> None:
+def test_adverse_records_beyond_vote_limit_have_no_effect(table: Table, count: int) -> None:
     links = [table.institute.credential(f"operator/{n}") for n in range(count)]
     records = [taken_back(table.institute.owner, link.id) for link in links]
     found = table.weigh(records, links)
@@ -499,7 +499,7 @@ def test_what_a_vote_cannot_name_has_no_effect(table: Table, count: int) -> None
     assert set(found.voided) == {record.header.subject[0] for record in records if record.id in named}
 
 
-def test_what_is_relied_on_acts_also_where_a_vote_is_full(table: Table) -> None:
+def test_adverse_dependency_takes_effect_even_at_vote_limit(table: Table) -> None:
     links = [table.institute.credential(f"operator/{n}") for n in range(ADVERSE_PER_VOTE_MAX)]
     full = [taken_back(table.institute.owner, link.id) for link in links]
     last = max(record.id for record in full)

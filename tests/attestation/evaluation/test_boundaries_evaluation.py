@@ -43,7 +43,7 @@ def asked() -> VoteScenario:
 # Step 1
 
 
-def test_what_fits_executes(asked: VoteScenario) -> None:
+def test_valid_intent_executes_without_causes(asked: VoteScenario) -> None:
     (judgement,) = asked.evaluate().classes
     assert judgement.outcome.mode is OutcomeKind.EXECUTE
     assert judgement.outcome.causes == ()
@@ -87,7 +87,7 @@ def test_what_fits_executes(asked: VoteScenario) -> None:
         ("ask", lambda r: with_header_changes(r, realm="preview/x"), "realm_mixed"),
     ],
 )
-def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
+def test_intent_and_vote_request_must_match_each_other_epoch_and_time(
     asked: VoteScenario,
     of: str,
     alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]],
@@ -102,7 +102,7 @@ def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
         assert code in {cause.code for cause in found.causes}
 
 
-def test_an_intent_that_was_taken_back_or_reported_is_refused(asked: VoteScenario) -> None:
+def test_revoked_or_reported_intent_is_refused(asked: VoteScenario) -> None:
     back = asked.institute.revoke(asked.intent.id)
     assert "intent_revoked" in asked.evaluate_cause_codes([back])
     said = asked.institute.observe(asked.intent.id, "failed")
@@ -110,7 +110,9 @@ def test_an_intent_that_was_taken_back_or_reported_is_refused(asked: VoteScenari
 
 
 @pytest.mark.parametrize(("count", "many"), [(ADVERSE_PER_VOTE_MAX - 1, False), (ADVERSE_PER_VOTE_MAX, True)])
-def test_more_against_it_than_a_vote_names_refuses(asked: VoteScenario, count: int, *, many: bool) -> None:
+def test_refuses_when_adverse_records_reach_vote_limit(
+    asked: VoteScenario, count: int, *, many: bool
+) -> None:
     junk = [asked.institute.credential(f"operator/{n}") for n in range(count)]
     asked.relied += junk
     body = Revocation(salt=NO_SALT, reason="key_lost")
@@ -125,14 +127,14 @@ def test_more_against_it_than_a_vote_names_refuses(asked: VoteScenario, count: i
 # Step 2
 
 
-def test_a_credential_that_was_never_named_is_missing_and_not_revoked(asked: VoteScenario) -> None:
+def test_unlisted_credential_is_reported_as_missing_not_revoked(asked: VoteScenario) -> None:
     asked.relied = []
     assert "credential_missing" in asked.evaluate_cause_codes()
     assert "credential_revoked" not in asked.evaluate_cause_codes()
     assert asked.evaluate_trace().bundles == ()
 
 
-def test_approvals_are_read_only_beside_a_sound_chain() -> None:
+def test_approvals_are_ignored_without_valid_credential_chain() -> None:
     asked = VoteScenario("pooled")
     asked.relied = [asked.institute.approve("automation/main", asked.intent.record)]
     assert "credential_missing" in asked.evaluate_cause_codes()
@@ -140,7 +142,7 @@ def test_approvals_are_read_only_beside_a_sound_chain() -> None:
     assert asked.evaluate_trace().approvals == ()
 
 
-def test_the_requester_is_the_credentials_subject_and_of_the_intents_member(asked: VoteScenario) -> None:
+def test_requester_must_match_credential_subject_and_intent_member(asked: VoteScenario) -> None:
     another = with_body_changes(asked.intent, requester=f"spiffe://{INSTITUTE}/operator/else")
     assert "requester_wrong" in asked.evaluate_cause_codes(intent=another)
     south = asked.world[SOUTH].credential("automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",))
@@ -178,7 +180,7 @@ def test_the_requester_is_the_credentials_subject_and_of_the_intents_member(aske
         ((PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(1),), columns=("c", "d")),), [set[str]()]),
     ],
 )
-def test_each_item_and_column_is_asked_for_once(
+def test_intent_must_not_repeat_partitions_or_columns(
     groups: tuple[PartitionGroup, ...], codes: list[set[str]]
 ) -> None:
     asked = VoteScenario(groups=groups)
@@ -239,7 +241,7 @@ def names(count: int, start: int = 0) -> tuple[str, ...]:
     return tuple(f"m{n:03}.example" for n in range(start, start + count))
 
 
-def test_owners_are_as_many_as_a_state_can_name() -> None:
+def test_refuses_when_owner_count_exceeds_limit() -> None:
     inputs = Inputs(1)
     inputs.govern(0, owners=names(OWNERS_MAX - 1))
     fits = inputs.judged(0)
@@ -253,7 +255,7 @@ def test_owners_are_as_many_as_a_state_can_name() -> None:
 
 
 @pytest.mark.parametrize("field", ["data_classes", "restrictions"])
-def test_terms_are_as_many_as_a_state_can_name(field: str) -> None:
+def test_refuses_when_data_classes_or_restrictions_exceed_limit(field: str) -> None:
     inputs = Inputs(2)
     terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(STATE_ENTRIES_MAX + 1))
     if field == "restrictions":
@@ -269,7 +271,7 @@ def test_terms_are_as_many_as_a_state_can_name(field: str) -> None:
     assert len(getattr(many.judgement.state, field)) <= STATE_ENTRIES_MAX
 
 
-def test_items_of_one_class_have_inputs_alike() -> None:
+def test_partitions_in_group_need_inputs_with_same_governance() -> None:
     """All or none, and of one governance; which ones is left to each item."""
     inputs = Inputs(3)
     inputs.govern(2, owners=(INSTITUTE, NORTH))
@@ -297,7 +299,7 @@ def test_items_of_one_class_have_inputs_alike() -> None:
 
 
 @pytest.mark.parametrize(("least", "low"), [(0, False), (600_000, False), (600_001, True)])
-def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
+def test_defers_below_minimum_weight_and_reports_required_weight(least: int, *, low: bool) -> None:
     asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(weight_min=least)))
     outcome = asked.evaluate().classes[0].outcome
     assert ("weight_low" in {cause.code for cause in outcome.causes}) == low
@@ -306,9 +308,7 @@ def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
 
 
 @pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
-def test_of_several_least_weights_the_greatest_is_reached(
-    asked: VoteScenario, leasts: tuple[int, ...]
-) -> None:
+def test_highest_minimum_weight_among_policies_applies(asked: VoteScenario, leasts: tuple[int, ...]) -> None:
     case = asked.build_context()
     (bundle,) = case.governance.policies
     bundles = tuple(
@@ -318,7 +318,7 @@ def test_of_several_least_weights_the_greatest_is_reached(
     assert [need.parameters for need in outcome.needs] == [{"weight": 700_000}]
 
 
-def test_a_note_on_an_approval_is_told_only_where_something_is_lacking() -> None:
+def test_ignored_approval_is_reported_only_when_need_is_unmet() -> None:
     for asset, told in (("plain/a", False), ("pooled", True)):
         asked = VoteScenario(asset)
         approval = asked.institute.approve("automation/main", asked.intent.record)
@@ -332,12 +332,12 @@ when { context.weight * 9223372036854775807 > 0 };
 """
 
 
-def test_a_rule_that_errs_is_a_fault_of_the_whole() -> None:
+def test_rule_error_faults_whole_evaluation() -> None:
     asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(RULES + ERRS)))
     assert isinstance(evaluate_vote_request(asked.build_context()), EvaluationFault)
 
 
-def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
+def test_rule_error_in_superseding_owner_policy_faults_evaluation() -> None:
     """A newer owner policy whose rules err: who holds it abstains."""
     inputs = Inputs(1)
     asked = VoteScenario("plain/out", world=inputs.world, inputs=tuple(inputs.ids))
@@ -350,7 +350,7 @@ def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
     assert isinstance(evaluate_vote_request(asked.build_context([new], relied=relied)), EvaluationFault)
 
 
-def test_nothing_is_fresh_in_this_version() -> None:
+def test_measurement_evidence_is_not_fresh() -> None:
     rule = """
     @id("stale") @mode("refuse") @reason("evidence_fresh")
     forbid(principal, action == Action::"materialize", resource is Asset) when { context.fresh };
@@ -368,7 +368,7 @@ def ends(asked: VoteScenario, *records: SignedRecord) -> int:
     return asked.evaluate().expires - START
 
 
-def test_a_vote_ends_with_the_first_thing_that_it_may_rest_on() -> None:
+def test_vote_expires_with_earliest_of_lease_intent_and_key() -> None:
     assert ends(VoteScenario()) == LEASE_S
     asked = VoteScenario()
     assert asked.evaluate(intent=with_body_changes(asked.intent, expires=START + 7)).expires == START + 7
@@ -380,7 +380,7 @@ def test_a_vote_ends_with_the_first_thing_that_it_may_rest_on() -> None:
 @pytest.mark.parametrize(
     "kind", ["credential", "launch_ticket", "observation", "reference_values", "transition", "owner_policy"]
 )
-def test_a_vote_ends_with_each_kind_that_ends(kind: str, end: int) -> None:
+def test_vote_expires_with_any_expiring_dependency(kind: str, end: int) -> None:
     """Whether it is used or not; what has ended at t, or has no end, shortens nothing."""
     for until, expected in ((START + end, end), (START, LEASE_S)):
         asked = VoteScenario()

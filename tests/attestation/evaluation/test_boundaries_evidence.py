@@ -68,7 +68,7 @@ def appraised(asked: VoteScenario, *records: SignedRecord) -> tuple[EvidenceResu
     return found, problem.cause.code if problem is not None else None
 
 
-def test_where_nobody_publishes_a_measurement_is_tier_one() -> None:
+def test_measurement_gets_tier_1_without_publishers() -> None:
     asked = VoteScenario()
     evidence = asked.institute.evidence(asked.intent.record)
     assert appraised(asked) == (EvidenceResult(tier=0), None)
@@ -78,13 +78,13 @@ def test_where_nobody_publishes_a_measurement_is_tier_one() -> None:
 
 
 @pytest.mark.parametrize("kind", ["tpm2", "snp", "tdx"])
-def test_evidence_that_is_not_appraised_lends_nothing(kind: str) -> None:
+def test_unappraised_evidence_type_does_not_raise_tier(kind: str) -> None:
     asked = VoteScenario()
     assert appraised(asked, attested(asked, type=kind)) == (EvidenceResult(tier=0), None)
     assert appraised(asked, attested(asked, type=kind), attested(asked)) == (EvidenceResult(tier=1), None)
 
 
-def test_what_a_publisher_signed_besides_recognises_nothing() -> None:
+def test_other_publisher_records_are_not_reference_values() -> None:
     asked = VoteScenario(world=MemoryCoalition(publishers=(NORTH,)))
     others = (asked.world[NORTH].certificate, asked.world[NORTH].credential("operator/a"))
     found, problem = appraised(asked, asked.institute.evidence(asked.intent.record), *others)
@@ -103,7 +103,7 @@ def test_what_a_publisher_signed_besides_recognises_nothing() -> None:
         ({"by": SOUTH}, False),
     ],
 )
-def test_a_measurement_is_recognised_by_what_a_publisher_says(
+def test_measurement_is_recognized_only_by_matching_reference_values(
     changes: dict[str, Any], *, recognised: bool
 ) -> None:
     asked = VoteScenario(world=MemoryCoalition(publishers=(NORTH,)))
@@ -113,7 +113,7 @@ def test_a_measurement_is_recognised_by_what_a_publisher_says(
     assert found == (EvidenceResult(1, AFFIRMING) if recognised else EvidenceResult(0, UNRECOGNIZED))
 
 
-def test_of_several_attestations_the_one_with_the_highest_tier_counts() -> None:
+def test_uses_attestation_with_highest_tier() -> None:
     """Whichever comes first by its id."""
     asked = VoteScenario(world=MemoryCoalition(publishers=(NORTH,)))
     values = published(asked)
@@ -128,7 +128,7 @@ def test_of_several_attestations_the_one_with_the_highest_tier_counts() -> None:
         assert appraised(asked, other, known, values) == (EvidenceResult(1, AFFIRMING), None)
 
 
-def test_reference_values_of_a_former_key_recognise_nothing() -> None:
+def test_reference_values_signed_by_former_key_are_ignored() -> None:
     asked = VoteScenario(world=MemoryCoalition(publishers=(NORTH,)))
     records = (asked.institute.evidence(asked.intent.record), published(asked))
     relied = {record.id: asked.verify_record(record) for record in records}
@@ -149,7 +149,7 @@ def attested(asked: VoteScenario, **changes: Any) -> SignedRecord:
     return record
 
 
-def test_evidence_that_is_bound_to_something_else_was_spliced_in() -> None:
+def test_evidence_with_mismatched_binding_is_reported_as_spliced() -> None:
     asked = VoteScenario()
     certificate = asked.institute.certify("n2")
     asked.verify_record(certificate)
@@ -169,7 +169,7 @@ def test_evidence_that_is_bound_to_something_else_was_spliced_in() -> None:
 # Weight
 
 
-def test_weights_combine_by_the_numbers() -> None:
+def test_weights_combine_to_expected_values() -> None:
     assert (CONTINUITY_WEIGHT, TIER_WEIGHTS, OBSERVATION_WEIGHT_MAX) == (
         100_000,
         (0, 100_000, 300_000, 500_000),
@@ -183,7 +183,7 @@ def test_weights_combine_by_the_numbers() -> None:
     assert combine_weights([333_333, 333_333, 333_333]) == 703_704
 
 
-def test_a_credential_lends_the_weight_of_its_heaviest_class() -> None:
+def test_credential_contributes_its_highest_authority_class_weight() -> None:
     asked = VoteScenario()
     classes = ("agent", "data-protection-officer", "data-steward")
     record = asked.institute.credential("automation/x", kind="automation", held_by="node/n1", classes=classes)
@@ -196,7 +196,7 @@ def test_a_credential_lends_the_weight_of_its_heaviest_class() -> None:
     ("who", "relied", "continues"),
     [("automation/x", True, True), ("automation/x", False, False), ("automation/y", True, False)],
 )
-def test_a_credential_continues_an_earlier_one_of_its_subject(
+def test_continuity_weight_requires_earlier_credential_of_same_subject(
     who: str, *, relied: bool, continues: bool
 ) -> None:
     world = MemoryCoalition()
@@ -217,7 +217,7 @@ def test_a_credential_continues_an_earlier_one_of_its_subject(
     assert named == ([("continuity", subject, CONTINUITY_WEIGHT)] if continues else [])
 
 
-def test_what_is_no_credential_is_continued_by_nobody() -> None:
+def test_non_credential_predecessor_adds_no_continuity_weight() -> None:
     world = MemoryCoalition()
     institute = world[INSTITUTE]
     institute.credential(
@@ -229,7 +229,7 @@ def test_what_is_no_credential_is_continued_by_nobody() -> None:
     assert [support[0] for support in asked.evaluate_trace().supports] == ["authority_class"]
 
 
-def test_the_tier_lends_weight_and_supports_are_in_order() -> None:
+def test_tier_adds_weight_and_contributions_are_sorted() -> None:
     asked = weighing(1_000)
     asked.relied.append(asked.institute.evidence(asked.intent.record))
     for name in (SOUTH, NORTH):
@@ -256,13 +256,13 @@ def observed(asked: VoteScenario, *records: SignedRecord, **changes: Any) -> lis
 
 
 @pytest.mark.parametrize("name", FOUR_MEMBERS)
-def test_only_others_corroborate(name: str) -> None:
+def test_requesters_own_observation_adds_no_weight(name: str) -> None:
     asked = weighing(9)
     said = asked.world[name].observe(asked.intent.id, "passed")
     assert observed(asked, said) == ([] if name == INSTITUTE else [("observation", name, 9)])
 
 
-def test_a_word_corroborates_what_it_names_and_each_member_has_one() -> None:
+def test_only_relevant_observations_add_weight_once_per_member() -> None:
     asked = weighing(3_000)
     north, south = asked.world[NORTH], asked.world[SOUTH]
     nothing = (
@@ -280,7 +280,7 @@ def test_a_word_corroborates_what_it_names_and_each_member_has_one() -> None:
     assert observed(asked, *said) == [("observation", NORTH, 3_000), ("observation", SOUTH, 3_000)]
 
 
-def test_who_speaks_does_not_say_what_that_weighs() -> None:
+def test_observation_weight_is_set_by_policy_not_observer() -> None:
     for word, wanted in ((0, 0), (7, 7), (OBSERVATION_WEIGHT_MAX + 1, OBSERVATION_WEIGHT_MAX)):
         asked = weighing(word)
         said = asked.world[NORTH].observe(asked.intent.id, "passed", weight=200_000)
@@ -290,7 +290,7 @@ def test_who_speaks_does_not_say_what_that_weighs() -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"), [((5, 9), 5), ((9, 5), 5), ((0, 9), 9), ((9, 0), 9), ((0, 0), 0)]
 )
-def test_of_what_several_policies_have_a_word_weigh_the_least_holds(
+def test_lowest_nonzero_observation_weight_among_policies_applies(
     words: tuple[int, ...], wanted: int
 ) -> None:
     asked = VoteScenario()
@@ -318,7 +318,7 @@ def test_of_what_several_policies_have_a_word_weigh_the_least_holds(
         (lambda r: with_body_changes(r, not_after=START), False),
     ],
 )
-def test_a_word_counts_while_its_author_and_it_are_in_force(
+def test_observation_counts_only_while_it_and_its_key_are_valid(
     alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]], *, counts: bool
 ) -> None:
     asked = VoteScenario()

@@ -109,7 +109,7 @@ def made() -> Made:
 
 
 @pytest.mark.slow
-def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None:
+def test_materialization_matching_its_permit_is_valid_input(made: Made) -> None:
     assert made.problem() is None
     assert isinstance(
         verify_input(made.actuation.id, PermitCheckCache(made.records), made.epochs, Edition.SECOND),
@@ -119,7 +119,7 @@ def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lacking", ["actuation", "permit", "intent", "start"])
-def test_a_record_that_is_not_named_is_asked_for(made: Made, lacking: str) -> None:
+def test_missing_lineage_record_defers_and_is_requested(made: Made, lacking: str) -> None:
     record = getattr(made, lacking)
     relied = {i: r for i, r in made.records.items() if i != record.id}
     found = verify_input(made.actuation.id, PermitCheckCache(relied), made.epochs, Edition.SECOND)
@@ -128,7 +128,7 @@ def test_a_record_that_is_not_named_is_asked_for(made: Made, lacking: str) -> No
     assert [need.parameters for need in found.needs] == [{"id": record.id.hex()[:16]}]
 
 
-def test_only_what_was_promoted_is_an_input(made: Made) -> None:
+def test_only_committed_materialization_is_valid_input(made: Made) -> None:
     for wrong in (
         made.permit,
         with_header_changes(made.actuation, outcome="staged"),
@@ -140,23 +140,23 @@ def test_only_what_was_promoted_is_an_input(made: Made) -> None:
         assert found.cause.code == "input_not_promoted"
 
 
-def test_what_is_named_as_permit_or_intent_is_one(made: Made) -> None:
+def test_rejects_wrong_record_kind_as_permit_or_intent(made: Made) -> None:
     assert made.problem(permit=made.intent) == "lineage_wrong"
     assert made.problem(intent=made.permit) == "lineage_wrong"
 
 
-def test_lineage_of_an_epoch_or_a_coalition_that_is_not_known(made: Made) -> None:
+def test_rejects_lineage_from_unknown_epoch_or_other_coalition(made: Made) -> None:
     assert made.problem(epochs={}) == "epoch_unknown"
     assert made.problem(actuation=with_header_changes(made.actuation, coalition=OTHER)) == "lineage_foreign"
 
 
-def test_lineage_whose_permit_lacks_a_vote(made: Made) -> None:
+def test_rejects_lineage_whose_permit_vote_is_missing(made: Made) -> None:
     assert made.problem(without=made.permit.body.votes[:1]) == "vote_missing"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["permit", "intent", "asset", "partition", "attempt"])
-def test_a_start_of_other_work_carries_nothing(made: Made, field: str) -> None:
+def test_rejects_start_record_for_other_work(made: Made, field: str) -> None:
     other: dict[str, Any] = {
         "permit": OTHER,
         "intent": OTHER,
@@ -167,25 +167,25 @@ def test_a_start_of_other_work_carries_nothing(made: Made, field: str) -> None:
     assert made.problem(start=with_body_changes(made.start, **{field: other[field]})) == "start_foreign"
 
 
-def test_a_start_is_the_writers_own_and_a_start(made: Made) -> None:
+def test_lineage_requires_start_record_signed_by_writer(made: Made) -> None:
     assert made.problem(start=with_header_changes(made.start, member=SOUTH)) == "start_foreign"
     assert made.problem(start=made.permit) == "start_foreign"
     assert made.problem(without=(made.start.id,)) == "start_missing"
 
 
-def test_work_begins_before_the_permits_last_second(made: Made) -> None:
+def test_work_must_start_before_permit_expires(made: Made) -> None:
     expires = made.permit.body.expires
     assert made.problem(start=with_header_changes(made.start, at=expires - 1)) is None
     assert made.problem(start=with_header_changes(made.start, at=expires)) == "permit_expired"
 
 
-def test_attempts_are_as_many_as_the_intent_says(made: Made) -> None:
+def test_attempts_are_limited_by_intent(made: Made) -> None:
     most = made.intent.body.attempts_max
     assert made.attempt(most) is None
     assert made.attempt(most + 1) == "attempts_used"
 
 
-def test_somebody_elses_permit_permits_nothing(made: Made) -> None:
+def test_rejects_materialization_under_another_members_permit(made: Made) -> None:
     actuation, start = (
         with_header_changes(made.actuation, member=SOUTH),
         with_header_changes(made.start, member=SOUTH),
@@ -195,7 +195,7 @@ def test_somebody_elses_permit_permits_nothing(made: Made) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"generation": 2}, {"previous": OTHER}])
-def test_a_slot_that_was_not_asked_for(made: Made, changes: dict[str, Any]) -> None:
+def test_rejects_version_slot_not_requested_in_intent(made: Made, changes: dict[str, Any]) -> None:
     assert made.problem(actuation=with_body_changes(made.actuation, **changes)) == "not_permitted"
 
 
@@ -206,7 +206,7 @@ def content(made: Made, *columns: str) -> VerifiedRecord[Any]:
 
 
 @pytest.mark.slow
-def test_columns_are_those_of_the_claim(made: Made) -> None:
+def test_written_columns_must_be_within_claim(made: Made) -> None:
     assert made.problem(actuation=content(made, "x", "y", "z")) is None
     assert made.problem(actuation=content(made, "z")) is None
     assert made.problem(actuation=content(made)) is None
@@ -215,7 +215,7 @@ def test_columns_are_those_of_the_claim(made: Made) -> None:
     assert free.problem(actuation=content(free, "anything")) is None
 
 
-def test_a_claim_of_columns_that_the_intent_lacks_allows_those_that_it_has() -> None:
+def test_out_of_range_column_claim_allows_only_intent_columns() -> None:
     """Voters that all lie about the number of columns end no reader."""
     made = Made()
     wide = ((0, 9),)
@@ -232,7 +232,7 @@ def test_a_claim_of_columns_that_the_intent_lacks_allows_those_that_it_has() -> 
     assert made.problem(permit=permit, actuation=content(made, "w")) == "column_not_permitted"
 
 
-def test_inputs_are_those_that_were_asked_for(made: Made) -> None:
+def test_recorded_inputs_must_be_subset_of_intent_inputs(made: Made) -> None:
     for inputs in ((), made.inputs[:1], made.inputs):
         assert made.problem(actuation=with_body_changes(made.actuation, inputs=inputs)) is None
     beyond = with_body_changes(made.actuation, inputs=(*made.inputs, OTHER))
@@ -252,7 +252,7 @@ def test_inputs_are_those_that_were_asked_for(made: Made) -> None:
         {"authority_classes": ()},
     ],
 )
-def test_the_state_is_the_permits_and_not_the_writers(made: Made, changes: dict[str, Any]) -> None:
+def test_governance_state_must_match_permit(made: Made, changes: dict[str, Any]) -> None:
     before = made.actuation.header.governance
     assert before is not None
     state = msgspec.structs.replace(before, **changes)
@@ -262,14 +262,14 @@ def test_the_state_is_the_permits_and_not_the_writers(made: Made, changes: dict[
     )
 
 
-def test_the_realm_of_the_record_is_that_of_its_state(made: Made) -> None:
+def test_record_environment_must_match_governance_state(made: Made) -> None:
     assert (
         made.problem(actuation=with_header_changes(made.actuation, realm="preview/x"))
         == "governance_state_wrong"
     )
 
 
-def test_obligations_become_restrictions_of_what_is_made(made: Made) -> None:
+def test_obligations_become_restrictions_on_output(made: Made) -> None:
     claim = made.permit.body.claims[0]
     rows, older = Obligation(code="min_group_rows"), Obligation(code="delete_after")
     bound = msgspec.structs.replace(
@@ -304,7 +304,7 @@ def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim
     return permitted.claim if permitted is not None else None
 
 
-def test_a_claim_covers_the_items_of_its_extent_and_no_other(made: Made) -> None:
+def test_claim_covers_only_partitions_in_its_extent(made: Made) -> None:
     first, second = slot_claim(0, (0, 1)), slot_claim(1, (0, 0), (2, 2))
     assert found_claim(made, ASSET, "mon", first, second) is second
     assert found_claim(made, ASSET, "wed", first, second) is second
@@ -313,7 +313,7 @@ def test_a_claim_covers_the_items_of_its_extent_and_no_other(made: Made) -> None
     assert found_claim(made, ASSET, "mon", first) is None
 
 
-def test_a_claim_that_names_what_the_intent_lacks_covers_nothing(made: Made) -> None:
+def test_claim_with_out_of_range_index_covers_nothing(made: Made) -> None:
     """Neither a class nor an item beyond the last; the others are not looked at."""
     whole = slot_claim(1, (0, 2))
     assert found_claim(made, ASSET, "mon", whole) is whole
@@ -322,7 +322,7 @@ def test_a_claim_that_names_what_the_intent_lacks_covers_nothing(made: Made) -> 
     assert found_claim(made, ASSET, "mon", slot_claim(1, (1, 1)), whole) is whole
 
 
-def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made) -> None:
+def test_claim_lookup_is_fast_with_maximum_partition_count(made: Made) -> None:
     """Who lists what a partner publishes looks at each."""
     items = tuple(OutputPartition(1, f"{n:05}") for n in range(INTENT_PARTITIONS_MAX))
     whole = slot_claim(0, (0, INTENT_PARTITIONS_MAX - 1))
@@ -348,7 +348,7 @@ def flowing(made: Made, **changes: Any) -> VerifiedInput:
     return VerifiedInput(made.actuation, msgspec.structs.replace(state, **changes))
 
 
-def test_a_preview_stays_in_its_preview(made: Made) -> None:
+def test_preview_input_is_usable_only_in_same_preview(made: Made) -> None:
     production, preview = flowing(made), flowing(made, realm="preview/x")
     assert find_environment_problem("production", [production]) is None
     assert find_environment_problem("preview/x", [production, preview]) is None
@@ -378,7 +378,7 @@ def transitions(
         (1, "release", (NORTH, SOUTH), {NORTH, SOUTH}),
     ],
 )
-def test_trust_steps_down_where_every_owner_says_so(
+def test_trust_downgrade_requires_transition_from_every_owner(
     made: Made, tier_to: int, kind: str, by: tuple[str, ...], lacking: set[str]
 ) -> None:
     changes: dict[str, Any] = {"tier_to": tier_to} if kind == "trust" else {}
@@ -390,7 +390,7 @@ def test_trust_steps_down_where_every_owner_says_so(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tier", "steps"), [(1, True), (2, False), (3, False)])
-def test_trust_that_stays_or_rises_needs_no_word(made: Made, tier: int, *, steps: bool) -> None:
+def test_equal_or_higher_tier_needs_no_transition(made: Made, tier: int, *, steps: bool) -> None:
     assert bool(find_trust_downgrades(tier, OUTPUT, [flowing(made)], ())) == steps
     both = find_trust_downgrades(tier, OUTPUT, [flowing(made, tier=0), flowing(made)], ())
     assert bool(both) == steps
@@ -409,7 +409,7 @@ def test_trust_that_stays_or_rises_needs_no_word(made: Made, tier: int, *, steps
         ({"purpose": "survival_study"}, False),
     ],
 )
-def test_a_transition_holds_for_its_time_and_purpose(
+def test_transition_applies_only_to_its_period_and_purpose(
     made: Made, changes: dict[str, Any], *, holds: bool
 ) -> None:
     record = made.world[SOUTH].transition(OUTPUT, **changes)
@@ -417,13 +417,13 @@ def test_a_transition_holds_for_its_time_and_purpose(
 
 
 @pytest.mark.slow
-def test_a_transition_holds_for_the_outputs_that_it_names(made: Made) -> None:
+def test_transition_applies_only_to_listed_outputs(made: Made) -> None:
     record = made.world[SOUTH].transition(OUTPUT)
     assert transitions(made, record)
     assert transitions(made, record, asset=f"{INSTITUTE}/plain/other") == ()
 
 
-def test_a_transition_is_the_organizations_own_word(made: Made) -> None:
+def test_transition_must_be_signed_by_current_organization_key(made: Made) -> None:
     """Not a former key's: an epoch that lists another one hears it no more."""
     record = made.world[SOUTH].transition(OUTPUT)
     made.north.holdings.admit([record])
@@ -433,7 +433,7 @@ def test_a_transition_is_the_organizations_own_word(made: Made) -> None:
     assert find_applicable_transitions(OUTPUT, "care", {made.intent.id: made.intent}, others, START) == ()
 
 
-def test_owners_are_inherited_until_they_release(made: Made) -> None:
+def test_output_inherits_owners_unless_they_waive_ownership(made: Made) -> None:
     inputs = [flowing(made), flowing(made, owners=(BOARD,))]
     release = made.world[SOUTH].transition(OUTPUT)
     step = made.world[BOARD].transition(OUTPUT, "trust", tier_to=0)
@@ -447,7 +447,7 @@ def test_owners_are_inherited_until_they_release(made: Made) -> None:
 # Consent
 
 
-def test_the_newest_policy_of_each_owner_speaks() -> None:
+def test_newest_policy_of_each_owner_applies() -> None:
     made = Made()
     records = [made.world[SOUTH].owner_policy(number) for number in (3, 12, 7)]
     records += [made.world[NORTH].owner_policy(5)]
@@ -459,7 +459,7 @@ def test_the_newest_policy_of_each_owner_speaks() -> None:
     assert set(find_latest_owner_policies(relied, left)) == {NORTH}
 
 
-def test_of_two_policies_with_one_number_the_one_with_the_smaller_id_is_read() -> None:
+def test_owner_policy_number_tie_is_broken_by_smallest_id() -> None:
     """They are struck where adverse records are looked at; until then every voter reads the same one."""
     made = Made()
     records = [made.world[SOUTH].owner_policy(1, released=("standing", START + n)) for n in range(8)]
@@ -491,13 +491,13 @@ def policy(*consents: tuple[str, str, int]) -> OwnerPolicy:
         ((("a", "standing", START + 1),), (), True),
     ],
 )
-def test_an_owner_is_live_unless_it_stands_for_every_class(
+def test_owner_must_vote_unless_standing_consent_covers_every_class(
     consents: tuple[tuple[str, str, int], ...], classes: tuple[str, ...], *, live: bool
 ) -> None:
     assert is_owner_vote_required(policy(*consents), classes, START) == live
 
 
-def test_every_owner_of_an_input_that_has_no_standing_consent_is_live() -> None:
+def test_every_input_owner_without_standing_consent_must_vote() -> None:
     made = Made()
     record = made.world[SOUTH].owner_policy(1, any_=("standing", START + YEAR))
     made.north.holdings.admit([record])

@@ -183,7 +183,7 @@ OTHER = sha256(b"another")
         ({"judgements": (ALLOWS, ALLOWS)}, "vote_wrong"),
     ],
 )
-def test_a_vote_is_for_one_round_epoch_and_engine(
+def test_vote_must_match_round_epoch_and_engine(
     count: Count, changes: dict[str, Any], code: str | None
 ) -> None:
     vote = count.vote(SOUTH, **changes)
@@ -197,28 +197,28 @@ def test_a_vote_is_for_one_round_epoch_and_engine(
     assert count.refusal(*against) == code
 
 
-def test_a_vote_lasts_from_a_second_to_a_lease(count: Count) -> None:
+def test_accepts_vote_lifetime_from_one_second_to_full_lease(count: Count) -> None:
     for seconds in (1, LEASE_S):
         assert count.problem(count.vote(SOUTH, expires=START + seconds)) is None
 
 
-def test_only_a_vote_is_a_vote(count: Count) -> None:
+def test_rejects_other_record_kind_as_vote(count: Count) -> None:
     assert count.problem(count.intent) == "vote_wrong"
 
 
-def test_a_vote_whose_header_is_of_another_coalition(count: Count) -> None:
+def test_rejects_vote_from_another_coalition(count: Count) -> None:
     vote = count.vote(SOUTH)
     moved = with_header_changes(vote, coalition=OTHER)
     assert count.problem(moved) == "vote_of_another_epoch"
 
 
 @pytest.mark.parametrize(("t", "code"), [(START - YEAR - 1, "vote_before_epoch"), (START - YEAR, None)])
-def test_an_epoch_decides_from_its_first_second(t: int, code: str | None) -> None:
+def test_rejects_vote_before_epoch_start(t: int, code: str | None) -> None:
     count = Count(t=t)
     assert count.problem(count.vote(SOUTH)) == code
 
 
-def test_a_vote_counts_under_the_keys_that_the_epoch_lists(count: Count) -> None:
+def test_vote_requires_member_and_key_listed_in_epoch(count: Count) -> None:
     vote = count.vote(SOUTH)
     members = dict(count.epoch.members)
     left = replace(count.epoch, members=MappingProxyType({m: b for m, b in members.items() if m != SOUTH}))
@@ -237,7 +237,7 @@ def test_a_vote_counts_under_the_keys_that_the_epoch_lists(count: Count) -> None
         ({"not_after": START}, "vote_key_not_in_force"),
     ],
 )
-def test_a_vote_counts_while_its_key_is_in_force(
+def test_vote_counts_only_while_its_key_is_valid(
     count: Count, times: dict[str, int], code: str | None
 ) -> None:
     south = count.world[SOUTH]
@@ -249,27 +249,27 @@ def test_a_vote_counts_while_its_key_is_in_force(
 # Several votes
 
 
-def test_of_one_members_votes_the_one_with_the_smallest_id_counts(count: Count) -> None:
+def test_only_smallest_id_counts_among_one_members_votes(count: Count) -> None:
     votes = [count.vote(SOUTH, expires=START + 100 + n) for n in range(5)]
     first = min(votes, key=lambda v: v.id)
     for order in (votes, votes[::-1]):
         assert select_countable_votes(order, count.ask, count.intent, count.epoch) == (first,)
 
 
-def test_a_vote_that_does_not_count_hides_none_that_does(count: Count) -> None:
+def test_invalid_votes_do_not_displace_valid_vote(count: Count) -> None:
     wrong = [count.vote(SOUTH, ask=sha256(b"%d" % n)) for n in range(5)]
     right = count.vote(SOUTH)
     assert select_countable_votes([*wrong, right], count.ask, count.intent, count.epoch) == (right,)
     assert count.tally(*wrong).votes == ()
 
 
-def test_votes_that_count_are_in_the_order_of_their_members(count: Count) -> None:
+def test_counted_votes_are_sorted_by_member(count: Count) -> None:
     votes = [count.vote(name) for name in FOUR_MEMBERS]
     found = select_countable_votes(votes, count.ask, count.intent, count.epoch)
     assert [vote.member for vote in found] == sorted(FOUR_MEMBERS)
 
 
-def test_two_votes_of_one_member_are_no_two_voters(count: Count) -> None:
+def test_two_votes_from_one_member_count_once(count: Count) -> None:
     """Neither under one key, nor under the keys of two of its nodes."""
     south = count.world[SOUTH]
     certificate = south.certify("n2")
@@ -285,7 +285,7 @@ def test_two_votes_of_one_member_are_no_two_voters(count: Count) -> None:
     assert count.refusal(count.vote(NORTH, REFUSES), *nodes) == "no_quorum"
 
 
-def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
+def test_key_shared_by_two_members_counts_once(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     shared = with_header_changes(votes[2], key=votes[1].header.key)
     given = [*votes[:2], shared]
@@ -300,7 +300,7 @@ def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
 # What is decided
 
 
-def test_a_quorum_refuses_and_its_causes_are_told(count: Count) -> None:
+def test_refusal_requires_quorum_and_reports_causes(count: Count) -> None:
     votes = [count.vote(name, REFUSES) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes, count.vote(INSTITUTE, ALLOWS))
     assert isinstance(found, RefusalTally)
@@ -309,7 +309,7 @@ def test_a_quorum_refuses_and_its_causes_are_told(count: Count) -> None:
     assert isinstance(count.tally(*votes[:2], count.vote(INSTITUTE, ALLOWS)), UndecidedTally)
 
 
-def test_who_refuses_one_class_refuses_not_all() -> None:
+def test_refusing_one_partition_group_still_permits_others() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, REFUSES, ALLOWS) for name in (NORTH, SOUTH, BOARD)]
     found = count.permitted(*votes)
@@ -317,7 +317,7 @@ def test_who_refuses_one_class_refuses_not_all() -> None:
     assert count.refusal(*votes) == "claim_unsupported"
 
 
-def test_who_defers_does_not_refuse(count: Count) -> None:
+def test_deferring_votes_do_not_count_as_refusal(count: Count) -> None:
     votes = [count.vote(name, DEFERS) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes)
     assert isinstance(found, UndecidedTally)
@@ -326,7 +326,7 @@ def test_who_defers_does_not_refuse(count: Count) -> None:
     assert count.refusal(*votes) == "claim_unsupported"
 
 
-def test_fewer_than_a_quorum_is_held_and_says_how_many(count: Count) -> None:
+def test_tally_below_quorum_is_undecided_and_reports_vote_count(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH)]
     found = count.tally(*votes)
     assert isinstance(found, UndecidedTally)
@@ -337,7 +337,7 @@ def test_fewer_than_a_quorum_is_held_and_says_how_many(count: Count) -> None:
     assert "no_quorum" not in {cause.code for cause in count.tally(*split).causes}
 
 
-def test_the_claim_of_agreeing_votes_is_carried_by_owners_and_the_first_names(count: Count) -> None:
+def test_permit_selects_owner_votes_then_members_by_name(count: Count) -> None:
     votes = [count.vote(name, says(live=(SOUTH,))) for name in FOUR_MEMBERS]
     found = count.permitted(*votes)
     assert {vote.member for vote in found.votes} == {SOUTH, *sorted(set(FOUR_MEMBERS) - {SOUTH})[:2]}
@@ -345,7 +345,7 @@ def test_the_claim_of_agreeing_votes_is_carried_by_owners_and_the_first_names(co
     assert [vote.id for vote in found.votes] == sorted(vote.id for vote in found.votes)
 
 
-def test_as_many_votes_carry_a_claim_as_there_are_live_owners(count: Count) -> None:
+def test_claim_needs_votes_of_all_required_owners_beyond_quorum(count: Count) -> None:
     """Live owners beyond a quorum are all among the voters; those that are silent make it no claim."""
     everybody = tuple(sorted(FOUR_MEMBERS))
     votes = [count.vote(name, says(live=everybody)) for name in FOUR_MEMBERS]
@@ -358,7 +358,7 @@ def test_as_many_votes_carry_a_claim_as_there_are_live_owners(count: Count) -> N
     assert [n.parameters for n in silent.needs if n.code == "consent"] == [{"member": missing}]
 
 
-def test_an_owner_of_any_class_is_among_the_voters() -> None:
+def test_permit_includes_owner_vote_for_any_partition_group() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, ALLOWS, says(live=(SOUTH,))) for name in FOUR_MEMBERS]
     found = count.permitted(*votes)
@@ -366,7 +366,7 @@ def test_an_owner_of_any_class_is_among_the_voters() -> None:
     assert [claim.index for claim in found.claims] == [0, 1]
 
 
-def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports(count: Count) -> None:
+def test_differing_votes_yield_widest_claim_with_quorum(count: Count) -> None:
     """Three of four that allow all carry it; the fourth, that allows less, is left out."""
     less = count.vote(BOARD, says(OutcomeKind.RESTRICT, ((0, 1),)))
     allowing = [count.vote(name) for name in (NORTH, SOUTH, INSTITUTE)]
@@ -389,9 +389,7 @@ def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports(count
     ],
     ids=["columns", "obligation", "refuses", "defers"],
 )
-def test_one_that_allows_less_does_not_lessen_what_the_others_allow(
-    count: Count, odd: str, worse: GroupEvaluation
-) -> None:
+def test_single_stricter_vote_does_not_narrow_claim(count: Count, odd: str, worse: GroupEvaluation) -> None:
     votes = [count.vote(name, worse if name == odd else ALLOWS) for name in FOUR_MEMBERS]
     found = count.permitted(*votes)
     assert (found.claims[0].mode, found.claims[0].extent, found.claims[0].obligations) == (
@@ -401,7 +399,7 @@ def test_one_that_allows_less_does_not_lessen_what_the_others_allow(
     )
 
 
-def test_more_columns_before_fewer_obligations(count: Count) -> None:
+def test_tally_prefers_more_columns_over_fewer_obligations(count: Count) -> None:
     wide = says(OutcomeKind.RESTRICT, ((0, 3),), ROWS)
     narrow = says(OutcomeKind.RESTRICT, ((0, 1),))
     found = count.permitted(
@@ -410,7 +408,7 @@ def test_more_columns_before_fewer_obligations(count: Count) -> None:
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
 
 
-def test_where_a_quorum_needs_all_votes_all_are_tried(count: Count) -> None:
+def test_tally_uses_all_votes_when_no_subset_suffices(count: Count) -> None:
     """The set of all votes is one of the sets: an owner in it may be live for some voter only."""
     votes = [count.vote(name, says(live=(FOUR_MEMBERS[(n + 1) % 4],))) for n, name in enumerate(FOUR_MEMBERS)]
     found = count.permitted(*votes)
@@ -418,14 +416,14 @@ def test_where_a_quorum_needs_all_votes_all_are_tried(count: Count) -> None:
     assert found.claims[0].live == tuple(sorted(FOUR_MEMBERS))
 
 
-def test_votes_that_differ_in_the_state_carry_no_claim_together(count: Count) -> None:
+def test_votes_with_different_governance_state_do_not_combine(count: Count) -> None:
     milder = msgspec.structs.replace(STATE, owners=(BOARD,))
     votes = [count.vote(NORTH), count.vote(SOUTH), count.vote(BOARD, says(state=milder))]
     assert isinstance(count.tally(*votes), UndecidedTally)
     assert count.permit(*votes) == "claim_unsupported"
 
 
-def test_a_claim_ends_with_its_first_vote(count: Count) -> None:
+def test_permit_expires_with_earliest_expiring_vote(count: Count) -> None:
     votes = [count.vote(name, expires=START + 600 - n) for n, name in enumerate((NORTH, SOUTH, BOARD))]
     found = count.permitted(*votes)
     assert found.expires == START + 598
@@ -433,7 +431,7 @@ def test_a_claim_ends_with_its_first_vote(count: Count) -> None:
     assert count.permit(*votes, expires=START + 599) == "permit_wrong"
 
 
-def test_of_equal_claims_the_smallest_certificate_is_kept(count: Count) -> None:
+def test_tally_selects_smallest_vote_set_among_equal_claims(count: Count) -> None:
     """What voters weighed differently makes no other claim."""
     judgements = [msgspec.structs.replace(ALLOWS, weight=400_000 + n) for n in range(4)]
     votes = [
@@ -443,7 +441,7 @@ def test_of_equal_claims_the_smallest_certificate_is_kept(count: Count) -> None:
     assert {vote.id for vote in found.votes} == {vote.id for vote in votes[:3]}
 
 
-def test_owners_that_are_no_voters_make_a_certificate_no_larger() -> None:
+def test_non_voting_owner_does_not_enlarge_vote_set() -> None:
     count = Count(classes=2)
     gone = says(live=(BOARD, NORTH, SOUTH, "gone.example"))
     found = count.permitted(*(count.vote(name, ALLOWS, gone) for name in FOUR_MEMBERS))
@@ -451,7 +449,7 @@ def test_owners_that_are_no_voters_make_a_certificate_no_larger() -> None:
     assert {vote.member for vote in found.votes} == {BOARD, NORTH, SOUTH}
 
 
-def test_who_is_alone_decides_alone() -> None:
+def test_sole_member_vote_decides() -> None:
     count = Count(members=(NORTH,))
     assert isinstance(count.tally(count.vote(NORTH)), PermitTally)
     assert isinstance(count.tally(), UndecidedTally)
@@ -492,23 +490,23 @@ def claim(
         ({"claims": (claim(state=msgspec.structs.replace(STATE, tier=1)),)}, "claim_unsupported"),
     ],
 )
-def test_a_permit_says_what_its_votes_say(count: Count, changes: dict[str, Any], code: str | None) -> None:
+def test_permit_must_match_its_votes(count: Count, changes: dict[str, Any], code: str | None) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     assert count.permit(*votes, **changes) == code
 
 
-def test_a_permit_is_its_requesters(count: Count) -> None:
+def test_permit_must_be_signed_by_requester(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     assert count.permit(*votes, author=count.world[SOUTH].node) == "permit_foreign"
 
 
-def test_a_permit_whose_header_is_of_another_coalition(count: Count) -> None:
+def test_rejects_permit_from_another_coalition(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     assert count.permit(*votes) is None
     assert count.permit(*votes, coalition=OTHER) == "permit_of_another_epoch"
 
 
-def test_each_vote_supports_each_claim() -> None:
+def test_every_vote_in_permit_must_support_every_claim() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, ALLOWS, ALLOWS) for name in (NORTH, SOUTH)]
     last = count.vote(BOARD, ALLOWS, REFUSES)
@@ -519,7 +517,7 @@ def test_each_vote_supports_each_claim() -> None:
     assert count.permit(*votes, whole, claims=(claim(1), claim(0))) == "permit_wrong"
 
 
-def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim(count: Count) -> None:
+def test_claim_must_include_obligations_and_owners_of_every_vote(count: Count) -> None:
     votes = [count.vote(NORTH), count.vote(SOUTH)]
     obliging = count.vote(BOARD, says(OutcomeKind.RESTRICT, ((0, 3),), ROWS))
     assert count.permit(*votes, obliging, claims=(claim(mode=OutcomeKind.RESTRICT),)) == "claim_unsupported"
@@ -531,12 +529,12 @@ def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim(count: Count) -> 
 
 
 @pytest.mark.parametrize(("voters", "code"), [(2, "no_quorum"), (3, None), (4, None)])
-def test_a_certificate_has_a_quorum(count: Count, voters: int, code: str | None) -> None:
+def test_permit_and_refusal_require_quorum(count: Count, voters: int, code: str | None) -> None:
     assert count.permit(*(count.vote(name) for name in FOUR_MEMBERS[:voters])) == code
     assert count.refusal(*(count.vote(name, REFUSES) for name in FOUR_MEMBERS[:voters])) == code
 
 
-def test_a_vote_that_is_not_at_hand_is_missing(count: Count) -> None:
+def test_unavailable_vote_is_reported_as_missing(count: Count) -> None:
     votes = [count.vote(name) for name in FOUR_MEMBERS]
     held = {vote.id: vote for vote in votes[:3]}
     assert count.permit(*votes, held=held) == "vote_missing"
@@ -545,7 +543,7 @@ def test_a_vote_that_is_not_at_hand_is_missing(count: Count) -> None:
 
 
 @pytest.mark.parametrize("field", ["intent", "scope", "epoch"])
-def test_a_refusal_is_of_one_intent_scope_and_epoch(count: Count, field: str) -> None:
+def test_refusal_must_match_intent_scope_and_epoch(count: Count, field: str) -> None:
     votes = [count.vote(name, REFUSES) for name in (NORTH, SOUTH, BOARD)]
     assert count.refusal(*votes) is None
     assert count.refusal(*votes, **{field: OTHER}) == "refusal_foreign"

@@ -120,7 +120,7 @@ def clinic() -> Clinic:
 
 
 @pytest.mark.slow
-def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_where(clinic: Clinic) -> None:
+def test_class_propagates_by_column_name_and_cause_reports_origin(clinic: Clinic) -> None:
     made = clinic.patients
     for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
         made = clinic.make(name, (column, "time"), made)
@@ -139,7 +139,7 @@ def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_w
 
 @pytest.mark.slow
 @pytest.mark.parametrize("declares", [True, False])
-def test_a_class_follows_a_column_that_joins_have_renamed(*, declares: bool) -> None:
+def test_class_propagates_to_column_renamed_by_join(*, declares: bool) -> None:
     columns = ("name_x", "name_1", "time_y", "namesake")
     for edition, left in (
         (Edition.FOURTH, ["time_y", "namesake"]),
@@ -151,7 +151,7 @@ def test_a_class_follows_a_column_that_joins_have_renamed(*, declares: bool) -> 
     assert Clinic(edition=Edition.FOURTH).kept("out/x", ("name_x_right", "time")) == ["name_x_right", "time"]
 
 
-def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
+def test_second_edition_has_no_propagation_or_column_annotations() -> None:
     old = Clinic(edition=Edition.SECOND)
     (judged,) = old.judged(output("out/x", ("name", "time"), old.patients))
     assert (judged.outcome.mode, judged.state.column_classes) == (OutcomeKind.EXECUTE, ())
@@ -163,7 +163,7 @@ def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
     assert find_limit_violation(noted, Edition.THIRD) is None
 
 
-def test_a_version_of_an_older_edition_has_the_classes_of_its_entry() -> None:
+def test_version_from_older_edition_gets_classes_from_policy_entry() -> None:
     old = Clinic(edition=Edition.SECOND)
     group = output("out/x", ("name", "time"), old.patients)
     case = old.case(group)
@@ -173,7 +173,7 @@ def test_a_version_of_an_older_edition_has_the_classes_of_its_entry() -> None:
     assert kept(group, judged) == ["time"]
 
 
-def test_a_column_with_two_classes_is_judged_for_both(clinic: Clinic) -> None:
+def test_column_with_two_classes_is_evaluated_for_both(clinic: Clinic) -> None:
     both = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
     state = clinic.world[NORTH].holdings.get(both).header.governance
     assert [each.column_class for each in state.column_classes] == ["free_text", "personal"]
@@ -181,19 +181,19 @@ def test_a_column_with_two_classes_is_judged_for_both(clinic: Clinic) -> None:
     assert clinic.kept("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
 
 
-def test_an_entry_classes_its_column_in_any_letter_case() -> None:
+def test_entry_matches_column_names_case_insensitively() -> None:
     clinic = Clinic(entry("mail", "outgoing", Straße="personal", time="plain"))
     assert clinic.kept("mail", ("STRASSE", "time")) == ["time"]
 
 
-def test_an_entry_lowers_a_class_for_its_asset_and_what_is_made_from_it(clinic: Clinic) -> None:
+def test_entry_lowers_class_for_its_asset_and_downstream_assets(clinic: Clinic) -> None:
     assert clinic.kept("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
     lowered = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
     # `phone` was withheld, so it has no class to pass on.
     assert clinic.kept("out/x", ("name", "phone"), lowered) == ["name", "phone"]
 
 
-def test_one_policy_does_not_lower_the_class_that_another_has_given(clinic: Clinic) -> None:
+def test_policy_cannot_lower_class_assigned_by_another_policy(clinic: Clinic) -> None:
     group = output("lowered", ("name", "time"), clinic.patients)
     case, lowering = clinic.case(group), build_policy_body(BASE, assets=(ENTRIES[2],))
     giving = build_policy_body(RULES, assets=(ENTRIES[0], entry("lowered", "outgoing")))
@@ -201,7 +201,7 @@ def test_one_policy_does_not_lower_the_class_that_another_has_given(clinic: Clin
     assert kept(group, under(case, clinic.policy, build_policy_body(BASE, assets=()))) == ["name", "time"]
 
 
-def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
+def test_column_annotation_can_raise_but_not_lower_class(clinic: Clinic) -> None:
     notes = (
         ColumnAnnotation("name", ("plain",)),
         ColumnAnnotation("phone", ("harmless",)),
@@ -214,21 +214,21 @@ def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
 
 
 @pytest.mark.parametrize("columns", [(), ("who", "time")])
-def test_a_class_follows_a_column_that_is_renamed(clinic: Clinic, columns: tuple[str, ...]) -> None:
+def test_class_propagates_through_declared_column_rename(clinic: Clinic, columns: tuple[str, ...]) -> None:
     made = clinic.make(
         "a", columns, clinic.patients, column_notes=(ColumnAnnotation("who", sources=("NAME",)),)
     )
     assert clinic.kept("out/x", ("who", "time"), made) == ["time"]
 
 
-def test_classes_pass_through_a_step_that_declares_no_columns(clinic: Clinic) -> None:
+def test_classes_propagate_through_step_without_declared_columns(clinic: Clinic) -> None:
     unknown = clinic.make("a", (), clinic.patients)
     assert clinic.kept("out/x", ("name", "phone", "time"), unknown) == ["time"]
     recorded = clinic.make("b", (), clinic.patients, has=("name", "time"))
     assert clinic.kept("out/y", ("name", "phone", "time"), recorded) == ["phone", "time"]
 
 
-def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Clinic) -> None:
+def test_step_without_declared_columns_cannot_export_withheld_column(clinic: Clinic) -> None:
     (judged,) = clinic.judged(output("out/x", (), clinic.patients))
     assert (judged.outcome.mode, judged.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
     within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
@@ -238,7 +238,7 @@ def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Cli
     assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
 
 
-def test_classes_pass_from_parents_in_one_intent(clinic: Clinic) -> None:
+def test_classes_propagate_between_outputs_of_one_intent(clinic: Clinic) -> None:
     groups = (
         output("a", (), clinic.patients),
         output("b", (), parents=(0,), column_notes=(ColumnAnnotation("who", sources=("name",)),)),
@@ -251,7 +251,7 @@ def test_classes_pass_from_parents_in_one_intent(clinic: Clinic) -> None:
     assert (undeclared.outcome.obligations, last.outcome.obligations) == ((WITHOUT,), ())
 
 
-def test_the_rules_of_an_owner_see_the_classes_that_follow(clinic: Clinic) -> None:
+def test_owner_rules_see_propagated_classes(clinic: Clinic) -> None:
     rules = f"""{BASE}@id("mine") @mode("restrict") @reason("text")
     forbid(principal, action == Action::"include", resource is Column)
     when {{ resource.column_class == "free_text" }};"""
@@ -261,7 +261,7 @@ def test_the_rules_of_an_owner_see_the_classes_that_follow(clinic: Clinic) -> No
 
 
 @pytest.mark.slow
-def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> None:
+def test_lowering_class_by_transition_requires_all_owners(clinic: Clinic) -> None:
     world, columns = clinic.world, ("name", "time")
     pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
     world.distribute_records(world[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
@@ -281,7 +281,7 @@ def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> 
 
 
 @pytest.mark.slow
-def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
+def test_wide_table_propagates_classes_by_reference_to_policy_entry() -> None:
     clinic = Clinic(entry("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)}))
     copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
     group = output("out/x", (*WIDE, "new"), copy)
@@ -294,28 +294,28 @@ def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
 
 
 @pytest.mark.slow
-def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic) -> None:
+def test_class_applies_to_all_columns_when_list_overflows_header(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(name, ("personal",)) for name in WIDE[::2])
     made = clinic.make("a", WIDE, column_notes=notes)
     assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
 
 
 @pytest.mark.slow
-def test_origins_are_left_out_before_a_class_is_lost() -> None:
+def test_overflow_drops_origins_but_keeps_classes() -> None:
     clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
     tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
     (merged,) = clinic.judged(*tables, output("all", parents=tuple(range(40))))[-1].state.column_classes
     assert (merged.origin, merged.to_key_set()) == (None, {compute_column_key(f"c{n}") for n in range(40)})
 
 
-def test_more_classes_than_a_state_holds_refuse(clinic: Clinic) -> None:
+def test_refuses_when_column_classes_exceed_limit(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(f"c{n}", (f"class{n}",)) for n in range(33))
     (judged,) = clinic.judged(output("a", column_notes=notes))
     assert judged.outcome.mode is OutcomeKind.REFUSE
     assert "classes_many" in {cause.code for cause in judged.outcome.causes}
 
 
-def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic: Clinic) -> None:
+def test_stricter_policy_applies_to_columns_with_propagated_class(clinic: Clinic) -> None:
     holdings = clinic.world[NORTH].holdings
     made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
     stricter = build_policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
@@ -336,7 +336,7 @@ OTHERS = ("emails", "email_count", "voicemail", "first_born")
 NAMES = ("*email", "*e_mail", "born")
 
 
-def test_an_entry_classes_columns_by_their_last_words() -> None:
+def test_entry_wildcard_matches_trailing_words_of_column_names() -> None:
     clinic = Clinic(naming(entry("export", "outgoing"), *NAMES), edition=Edition.FOURTH)
     assert clinic.kept("export", (*MAILS, *OTHERS)) == list(OTHERS)
     (judged,) = clinic.judged(output("export", (), clinic.make("read", has=("contact_email", "days"))))
@@ -348,7 +348,7 @@ def test_an_entry_classes_columns_by_their_last_words() -> None:
 
 
 @pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
-def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tuple[str, ...]) -> None:
+def test_wildcard_class_propagates_only_for_columns_in_input(columns: tuple[str, ...]) -> None:
     clinic = Clinic(naming(entry("people"), *NAMES), edition=Edition.FOURTH)
     people = clinic.make("people", columns, has=("contact_email", "days"))
     notes = (ColumnAnnotation("to", sources=("contact_email",)),)
@@ -357,7 +357,7 @@ def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tu
 
 
 @pytest.mark.slow
-def test_only_its_own_policy_lowers_a_class_by_a_wildcard() -> None:
+def test_only_assigning_policy_can_lower_wildcard_class() -> None:
     lowered = entry("export", "outgoing", email="plain", days="plain")
     clinic = Clinic(naming(lowered, *NAMES), edition=Edition.FOURTH)
     group = output("export", ("email", "days"))
@@ -368,7 +368,7 @@ def test_only_its_own_policy_lowers_a_class_by_a_wildcard() -> None:
     ]
 
 
-def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None:
+def test_stricter_policy_applies_to_columns_matched_by_wildcard() -> None:
     clinic = Clinic(edition=Edition.FOURTH)
     holdings = clinic.world[NORTH].holdings
     made = holdings.get(clinic.make("a", has=("work_email", "time")))

@@ -26,17 +26,17 @@ def world() -> MemoryCoalition:
     return MemoryCoalition(edition=Edition.THIRD)
 
 
-def test_nobody_vouches_for_the_asset_of_another_member(world: MemoryCoalition) -> None:
+def test_refuses_cross_coalition_input_for_another_members_asset(world: MemoryCoalition) -> None:
     tracked = decided(world, build_crossing_input(SOUTH, asset=f"{SOUTH}/plain/read"))
     assert (tracked.status, [cause.code for cause in tracked.causes]) == ("refused", ["not_the_writer"])
 
 
-def test_the_owners_of_a_crossing_own_the_output(world: MemoryCoalition) -> None:
+def test_output_inherits_owners_of_cross_coalition_input(world: MemoryCoalition) -> None:
     (claim,) = decided(world, build_crossing_input(SOUTH, OUTSIDE)).permit.body.claims
     assert claim.state.owners == (NORTH, SOUTH, OUTSIDE)
 
 
-def test_an_owner_that_is_a_member_has_to_consent(world: MemoryCoalition) -> None:
+def test_owner_that_is_a_member_must_consent(world: MemoryCoalition) -> None:
     tracked = decided(world, build_crossing_input(SOUTH, OUTSIDE), down=(SOUTH,))
     assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": SOUTH})]
 
@@ -45,11 +45,13 @@ def test_an_owner_that_is_a_member_has_to_consent(world: MemoryCoalition) -> Non
 @pytest.mark.parametrize(
     ("state", "cause"), [({"realm": "preview/pr-1"}, "preview_input"), ({"tier": 1}, "trust_slope")]
 )
-def test_the_stated_realm_and_tier_bind(world: MemoryCoalition, state: dict[str, Any], cause: str) -> None:
+def test_declared_environment_and_tier_are_enforced(
+    world: MemoryCoalition, state: dict[str, Any], cause: str
+) -> None:
     assert [each.code for each in decided(world, build_crossing_input(NORTH, **state)).causes] == [cause]
 
 
-def test_earlier_editions_have_no_crossings(world: MemoryCoalition) -> None:
+def test_first_two_editions_do_not_support_cross_coalition_inputs(world: MemoryCoalition) -> None:
     body = decided(world, build_crossing_input(NORTH)).intent.body
     assert [edition for edition in Edition if find_limit_violation(body, edition)] == [
         Edition.FIRST,

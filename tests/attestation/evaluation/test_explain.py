@@ -107,36 +107,36 @@ def modes(explanation: DeferralExplanation) -> list[OutcomeKind]:
     return [each.outcome.mode for each in explanation.evaluation.classes]
 
 
-def test_what_executes_needs_no_lift() -> None:
+def test_permitted_intent_has_no_unblocking_needs() -> None:
     explanation = explained(BASE, "plain/a")
     assert modes(explanation) == [OutcomeKind.EXECUTE]
     assert explanation.unblocking_sets == ()
 
 
-def test_what_is_refused_has_no_lift() -> None:
+def test_refused_intent_has_no_unblocking_needs() -> None:
     world = MemoryCoalition()
     explanation = explain_deferral(case_of(world, world[NORTH].intent("forbidden/x")))
     assert modes(explanation) == [OutcomeKind.REFUSE]
     assert explanation.unblocking_sets == ()
 
 
-def test_either_of_two_approvals_lifts() -> None:
+def test_either_of_two_approvals_unblocks() -> None:
     explanation = explained(EITHER, "plain/a")
     assert codes(explanation) == [{"approval:data-protection-officer"}, {"approval:data-steward"}] or codes(
         explanation
     ) == [{"approval:data-steward"}, {"approval:data-protection-officer"}]
 
 
-def test_two_needs_lift_only_together() -> None:
+def test_two_required_needs_form_one_unblocking_set() -> None:
     assert codes(explained(BOTH, "plain/a")) == [{"approval:data-steward", "tier:1"}]
 
 
-def test_a_need_that_shows_only_when_another_is_met_is_found() -> None:
+def test_finds_need_that_appears_only_after_another_is_met() -> None:
     explanation = explained(STEPWISE, "plain/a")
     assert codes(explanation) == [{"approval:data-steward", "tier:1"}]
 
 
-def test_weight_and_ticket_are_supposed() -> None:
+def test_unblocking_set_can_include_weight_and_ticket() -> None:
     world = MemoryCoalition(policy=build_policy_body(BASE, weight_min=900_000))
     world.distribute_records(world[INSTITUTE].credential("operator/7f3a"))
     intent = world[INSTITUTE].intent("plain/a", who="operator/7f3a")
@@ -144,19 +144,19 @@ def test_weight_and_ticket_are_supposed() -> None:
     assert lifts == [{"corroboration:900000", "launch_ticket:spiffe://institute.example/operator/7f3a"}]
 
 
-def test_all_deferred_classes_are_lifted_or_it_is_no_lift() -> None:
+def test_unblocking_set_must_resolve_every_deferred_output() -> None:
     explanation = explained(RULES, "pooled", "guarded", "plain/a")
     assert modes(explanation).count(OutcomeKind.DEFER) == 2
     assert codes(explanation) == [{"approval:data-protection-officer", "tier:1"}]
 
 
-def test_a_refused_class_does_not_hinder_the_lift_of_another() -> None:
+def test_refused_output_does_not_prevent_unblocking_another() -> None:
     explanation = explained(RULES, "pooled", "forbidden/x")
     assert sorted(modes(explanation)) == [OutcomeKind.DEFER, OutcomeKind.REFUSE]
     assert codes(explanation) == [{"approval:data-protection-officer"}]
 
 
-def test_every_lift_is_confirmed_and_minimal() -> None:
+def test_unblocking_set_is_sufficient_and_minimal() -> None:
     world = MemoryCoalition()
     case = case_of(world, world[INSTITUTE].intent("pooled", "guarded"))
     (lift,) = explain_deferral(case).unblocking_sets
@@ -171,7 +171,7 @@ def test_every_lift_is_confirmed_and_minimal() -> None:
         assert not lifted([need for need in lift if need is not left_out])
 
 
-def test_four_needs_are_more_than_is_looked_for() -> None:
+def test_search_does_not_try_sets_of_four_needs() -> None:
     rules = BASE + "".join(
         f"""
 @id("r{name}") @mode("defer") @reason("approval_missing") @needs("approval(class={name})")
@@ -186,7 +186,7 @@ unless {{ context.approvals.contains("{name}") }};
 
 
 @pytest.mark.slow
-def test_the_search_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_stops_at_evaluation_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [f"c{index}" for index in range(13)]
     rules = BASE + "".join(
         f"""
@@ -221,15 +221,15 @@ unless {{ context.approvals.contains("{name}") }};
         Need("something_of_a_policy", {"x": 1}),
     ],
 )
-def test_what_nobody_can_suppose_is_not_granted(need: Need) -> None:
+def test_unsupported_need_cannot_be_assumed(need: Need) -> None:
     assert assume_need_met(need) is None
 
 
-def test_the_highest_tier_is_supposed() -> None:
+def test_assumes_highest_needed_tier() -> None:
     assert assume_needs_met([Need("tier", {"at_least": 2}), Need("tier", {"at_least": 1})]).tier == 2
 
 
-def test_a_supposition_never_reaches_a_vote() -> None:
+def test_assumed_needs_do_not_affect_real_evaluation() -> None:
     world = MemoryCoalition()
     case = case_of(world, world[INSTITUTE].intent("pooled"))
     assert case.assumed_needs == AssumedNeeds()

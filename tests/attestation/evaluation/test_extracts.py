@@ -30,7 +30,7 @@ EXTRACT = PartitionGroup(
 
 
 @pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
-def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -> None:
+def test_extract_is_classified_like_its_source_and_cannot_be_input(edition: Edition) -> None:
     world = MemoryCoalition((NORTH, INSTITUTE), build_policy_body(RULES, assets=ENTRIES), edition=edition)
     north, knows = world[NORTH], edition is Edition.THIRD
 

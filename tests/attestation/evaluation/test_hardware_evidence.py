@@ -129,11 +129,11 @@ def decided_by(result: EvidenceResult) -> tuple[int, str]:
         (lambda _: synthetic_evidence.nitro(sha256(b"prepared ahead"), START), {}, (0, "nonce")),
     ],
 )
-def test_the_lowest_line_is_the_tier(quote: Any, machines: Any, wanted: Any) -> None:
+def test_tier_is_lowest_result_of_all_checks(quote: Any, machines: Any, wanted: Any) -> None:
     assert decided_by(appraised(quote, machines=machines)) == wanted
 
 
-def test_an_ask_has_the_oldest_endorsements_if_its_evidence_needs_them() -> None:
+def test_vote_request_includes_older_endorsements_that_evidence_needs() -> None:
     world = world_of()
     intent = world[INSTITUTE].intent("plain/a")
     evidence = build_attestation(world[INSTITUTE], intent.id, device("snp"))
@@ -152,7 +152,7 @@ def test_an_ask_has_the_oldest_endorsements_if_its_evidence_needs_them() -> None
     assert world.decide(intent, (evidence.attestation,)).permit.body.claims[0].state.tier == 3
 
 
-def test_a_machine_alone_is_not_enough() -> None:
+def test_hardware_tier_also_requires_known_code_context_key_and_publisher() -> None:
     other = msgspec.structs.replace(CONTEXT, distributions=sha256(b"one more package"))
     assert decided_by(appraised(device("nitro"), context=other)) == (0, "code")
     assert decided_by(appraised(device("nitro"), context_key=b"")) == (1, "context_key")
@@ -161,7 +161,7 @@ def test_a_machine_alone_is_not_enough() -> None:
     assert appraised(device("nitro"), asked=VoteScenario(world=world_of(edition=Edition.SECOND))).tier == 0
 
 
-def test_bytes_that_are_no_evidence_get_a_verdict() -> None:
+def test_malformed_evidence_gets_tier_0() -> None:
     asked = VoteScenario(world=world_of())
     body = asked.verify_record(
         build_attestation(asked.institute, asked.intent.id, device("nitro")).attestation
@@ -178,7 +178,7 @@ def test_bytes_that_are_no_evidence_get_a_verdict() -> None:
 
 
 @pytest.mark.slow
-def test_a_tpm_has_to_unwrap_the_challenges_of_more_members_than_may_lie() -> None:
+def test_tpm_must_unwrap_challenges_from_more_members_than_may_be_faulty() -> None:
     tpm, other = FakeTpm(), FakeTpm("other")
 
     def enrolled(given: Any, opened: Any, given_to: FakeTpm = tpm, at: int = START, **more: Any) -> Any:
@@ -207,7 +207,7 @@ def test_a_tpm_has_to_unwrap_the_challenges_of_more_members_than_may_lie() -> No
         ((), 0, "none"),
     ],
 )
-def test_evidence_is_fresh_by_recent_challenges_of_two_others_among_four(
+def test_freshness_requires_recent_challenges_from_two_of_four_members(
     members: Any, age: int, wanted: str
 ) -> None:
     asked = VoteScenario("plain/fresh", world=world_of())
@@ -217,7 +217,7 @@ def test_evidence_is_fresh_by_recent_challenges_of_two_others_among_four(
     assert asked.evaluate_cause_codes() == (set() if wanted == "fresh" else {"evidence_old"})
 
 
-def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bound_to_them() -> None:
+def test_challenges_count_once_per_member_and_only_when_bound_to_evidence() -> None:
     asked = VoteScenario("plain/fresh", world=world_of())
     twice = [*sign_challenges(asked.world, (NORTH,)), *sign_challenges(asked.world, (NORTH,), START - 1)]
     assert appraised(None, twice, asked=asked).freshness == "stale"
@@ -229,14 +229,14 @@ def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bou
     assert asked.evaluate_cause_codes(granted=AssumedNeeds(tier=3)) == {"evidence_old"}
 
 
-def test_a_coalition_of_one_is_never_fresh() -> None:
+def test_evidence_is_never_fresh_in_single_member_coalition() -> None:
     asked = VoteScenario(world=world_of((INSTITUTE,)))
     found = appraised(device("nitro"), sign_challenges(asked.world, (INSTITUTE,)), asked=asked, by=INSTITUTE)
     assert (found.tier, found.freshness) == (3, "stale")
     assert "A single-member coalition" in found.lines[-1].text
 
 
-def test_an_image_counts_only_if_a_register_has_it() -> None:
+def test_image_counts_only_when_measured_into_register() -> None:
     wide, wanted = hashlib.sha384(IMAGE).digest(), {"images": (IMAGE,)}
     logged = device("tdx", events=(*synthetic_evidence.BOOT_EVENTS, (3, wide)))
     extended = device("nitro", pcrs={8: hashlib.sha384(bytes(48) + wide).digest()})
@@ -257,7 +257,7 @@ def test_an_image_counts_only_if_a_register_has_it() -> None:
 
 
 @pytest.mark.parametrize(("lock", "tier"), [(sha256(b"lock"), 1), (sha256(b"another"), 0), (None, 0)])
-def test_reference_values_can_ask_for_a_lock_file(lock: bytes | None, tier: int) -> None:
+def test_reference_values_can_require_lock_file(lock: bytes | None, tier: int) -> None:
     asked = VoteScenario(world=world_of())
     evidence = asked.institute.evidence(asked.intent.record, msgspec.structs.replace(CONTEXT, lock=lock))
     asked.relied += [evidence, sign_reference_values(asked.world[BOARD], locks=(sha256(b"lock"),))]
@@ -273,7 +273,7 @@ def permitted(world: MemoryCoalition, asset: str = "plain/hard", quote: Any = No
 
 
 @pytest.mark.slow
-def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input() -> None:
+def test_hardware_tier_version_must_be_signed_by_context_key_to_be_input() -> None:
     other = msgspec.structs.replace(CONTENT, digest=sha256(b"made elsewhere"))
     asset = f"{INSTITUTE}/plain/hard"
     for fields, counts in (
@@ -292,7 +292,7 @@ def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input
         assert {cause.code for cause in causes} == (set() if counts else {"output_unsigned"})
 
 
-def test_a_drop_from_tier_three_waits_for_the_owner() -> None:
+def test_downgrade_from_tier_3_is_deferred_until_owner_allows_it() -> None:
     world = world_of()
     institute = world[INSTITUTE]
     made = institute.record_materialization(
@@ -308,7 +308,7 @@ def test_a_drop_from_tier_three_waits_for_the_owner() -> None:
     assert world.decide(software, (institute.evidence(software),)).standing == "deferred"
 
 
-def test_withdrawn_reference_values_give_no_tier_to_a_requester_that_still_names_them() -> None:
+def test_revoked_reference_values_grant_no_tier() -> None:
     asked = VoteScenario(world=world_of())
     board, evidence = asked.world[BOARD], build_attestation(asked.institute, asked.intent.id, device("nitro"))
     machines = sign_reference_values(board, **evidence.machines)
@@ -320,7 +320,7 @@ def test_withdrawn_reference_values_give_no_tier_to_a_requester_that_still_names
     assert honest.permit.body.claims[0].state.tier == 0
 
 
-def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
+def test_first_vote_request_waits_for_hardware_evidence_until_timeout() -> None:
     world = world_of()
     institute = world[INSTITUTE]
     for run, comes in (("attests", True), ("dies", False)):
@@ -342,7 +342,7 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         )
 
 
-def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
+def test_documented_rules_require_tier_3_and_fresh_evidence() -> None:
     page = (Path(__file__).parents[3] / "docs" / "attestation.md").read_text()
     rules = page.partition("```cedar\n")[2].partition("```")[0].replace('"health"', '"plain"')
     assert lint_rules(RULES + rules) == lint_rules(RULES)
@@ -364,7 +364,7 @@ def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
     assert asked.evaluate_cause_codes() == set()
 
 
-def test_expired_reference_values_do_not_crowd_out_those_in_force() -> None:
+def test_expired_reference_values_do_not_displace_current_ones() -> None:
     world = world_of()
     old = (
         sign_reference_values(world[BOARD], type="snp", roots=(sha256(b"%d" % n),), not_after=START)
@@ -384,7 +384,7 @@ def result_of(asked: VoteScenario, *records: Any, edition: Edition = Edition.THI
     return found
 
 
-def test_a_challenge_counts_only_under_a_key_of_a_member_that_is_in_force() -> None:
+def test_challenge_must_be_signed_by_valid_member_key() -> None:
     asked = VoteScenario(world=world_of())
     first, second = map(asked.verify_record, answered := sign_challenges(asked.world, TWO))
     evidence = build_attestation(asked.institute, asked.intent.id, None, answered).attestation
@@ -395,7 +395,7 @@ def test_a_challenge_counts_only_under_a_key_of_a_member_that_is_in_force() -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"not_after": START}, {"not_before": START + 1}, {"type": "tdx"}])
-def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> None:
+def test_endorsement_applies_only_to_its_period_and_evidence_type(changes: Any) -> None:
     asked = VoteScenario(world=world_of())
     board, evidence = asked.world[BOARD], build_attestation(asked.institute, asked.intent.id, device("snp"))
     others = (
@@ -412,7 +412,7 @@ def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> Non
 
 
 @pytest.mark.slow
-def test_of_several_attestations_one_device_is_appraised_and_a_fresh_one_wins_a_tie() -> None:
+def test_only_one_device_is_appraised_and_fresh_attestation_wins_tie() -> None:
     asked = VoteScenario(world=world_of())
     board, institute, intent = asked.world[BOARD], asked.institute, asked.intent.id
     answered, bad = (
@@ -434,7 +434,7 @@ def test_of_several_attestations_one_device_is_appraised_and_a_fresh_one_wins_a_
     assert seen == {True, False}
 
 
-def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_releases_do() -> None:
+def test_earlier_edition_omits_lock_file_from_measurement_binding() -> None:
     asked = VoteScenario()
     body = decode_body(asked.institute.evidence(asked.intent.record))
     locked = msgspec.structs.replace(body, context=msgspec.structs.replace(CONTEXT, lock=sha256(b"lock")))
@@ -447,7 +447,7 @@ def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_re
 
 
 @pytest.mark.slow
-def test_another_member_cannot_crowd_out_the_endorsements_of_the_requester() -> None:
+def test_another_member_cannot_displace_requesters_endorsements() -> None:
     world = world_of()
     junk = (Endorsement(NO_SALT, "snp", "", b"%d" % n, START - 1, START + 600) for n in range(20))
     world.distribute_records(*(world[NORTH].owner.create_record("endorsement", each, START) for each in junk))

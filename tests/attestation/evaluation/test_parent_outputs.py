@@ -33,7 +33,7 @@ def judged(world: MemoryCoalition, *groups: PartitionGroup) -> tuple[Any, tuple[
     return tracked, vote.body.judgements
 
 
-def test_a_child_keeps_the_data_class_of_its_parent() -> None:
+def test_child_inherits_data_class_of_parent() -> None:
     _, (_, child, alone) = judged(MemoryCoalition(), *making("patients", "report", "other", report=(0,)))
     assert child.state.data_classes == ("health",)
     assert alone.state.data_classes == ()
@@ -45,7 +45,7 @@ def test_obligations_of_a_parent_restrict_its_child() -> None:
     assert child.state.restrictions == parent.outcome.obligations
 
 
-def test_nothing_is_made_from_a_refused_parent() -> None:
+def test_descendants_of_refused_parent_are_refused() -> None:
     tracked, judgements = judged(
         MemoryCoalition(), *making("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,))
     )
@@ -59,14 +59,14 @@ def test_nothing_is_made_from_a_refused_parent() -> None:
     assert [claim.index for claim in tracked.permit.body.claims] == [3]
 
 
-def test_a_child_waits_for_what_its_parent_needs() -> None:
+def test_child_of_deferred_parent_is_deferred_with_same_needs() -> None:
     _, (parent, child) = judged(MemoryCoalition(), *making("pooled", "report", report=(0,)))
     assert parent.outcome.mode is child.outcome.mode is OutcomeKind.DEFER
     assert child.outcome.needs == parent.outcome.needs
     assert "parent_deferred" in {cause.code for cause in child.outcome.causes}
 
 
-def test_a_parent_comes_before_its_child() -> None:
+def test_parent_must_be_listed_before_child() -> None:
     _, (child, _) = judged(MemoryCoalition(), *making("report", "patients", report=(1,)))
     assert [cause.code for cause in child.outcome.causes] == ["lineage_wrong"]
 
@@ -80,7 +80,7 @@ def test_a_parent_comes_before_its_child() -> None:
         pytest.param(0, 0, "refused", id="parent of another run"),
     ],
 )
-def test_the_record_of_a_child_names_its_parent_and_nothing_else(
+def test_child_record_may_list_only_its_declared_parent_as_input(
     permit: int, index: int, standing: str
 ) -> None:
     world = MemoryCoalition()
@@ -96,7 +96,7 @@ def test_the_record_of_a_child_names_its_parent_and_nothing_else(
     assert {cause.code for cause in tracked.causes} <= {"lineage_wrong"}
 
 
-def test_a_bundle_has_the_parents() -> None:
+def test_bundle_includes_parent_records() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     permit = obtain_permit(world, north.intent(groups=making("plain/a", "plain/b", **{"plain/b": (0,)})))

@@ -36,7 +36,7 @@ def story(**policy: Any) -> tuple[MemoryCoalition, bytes, bytes]:
 
 
 @pytest.mark.slow
-def test_a_policy_demands_a_check_of_every_version_that_is_read() -> None:
+def test_required_check_must_pass_for_every_input_version() -> None:
     world, north, south = story()
     institute = world[INSTITUTE]
     assert [c.code for c in asked(world, (north, south), "1").causes] == ["check_missing"]
@@ -49,7 +49,7 @@ def test_a_policy_demands_a_check_of_every_version_that_is_read() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("observers", [(), (BOARD,)])
-def test_only_who_could_fail_a_version_says_that_it_passed(observers: tuple[str, ...]) -> None:
+def test_only_members_allowed_to_fail_version_can_report_it_passed(observers: tuple[str, ...]) -> None:
     world, north, _ = story(observers=observers)
     institute = world[INSTITUTE]
     institute.holdings.admit(
@@ -63,7 +63,7 @@ def test_only_who_could_fail_a_version_says_that_it_passed(observers: tuple[str,
 
 
 @pytest.mark.slow
-def test_what_is_no_passed_check_of_that_name_is_none() -> None:
+def test_non_matching_or_expired_check_results_are_ignored() -> None:
     world, north, _ = story()
     clinic = world[NORTH]
 
@@ -84,7 +84,7 @@ def test_what_is_no_passed_check_of_that_name_is_none() -> None:
 
 
 @pytest.mark.slow
-def test_a_passed_check_that_was_taken_back_is_none() -> None:
+def test_revoked_check_result_is_ignored() -> None:
     world, north, _ = story()
     said = world[NORTH].sign_check_result(north, "row_count")
     world[INSTITUTE].holdings.admit([said])
@@ -93,7 +93,7 @@ def test_a_passed_check_that_was_taken_back_is_none() -> None:
     assert asked(world, (north,), "2").mode == "defer"
 
 
-def test_a_name_that_is_too_long_is_left_out_and_harms_nobody() -> None:
+def test_overlong_check_name_does_not_block_step() -> None:
     world = MemoryCoalition(policy=build_policy_body(RULES + DEMANDING))
     institute = world[INSTITUTE]
     path = "/".join(["plain", *["x" * 100] * 2])
@@ -107,7 +107,7 @@ def test_a_name_that_is_too_long_is_left_out_and_harms_nobody() -> None:
 
 
 @pytest.mark.parametrize("kind", ["observation", "verification"])
-def test_a_good_word_falls_with_the_credential_of_who_said_it(kind: str) -> None:
+def test_positive_report_adds_no_weight_after_credential_is_revoked(kind: str) -> None:
     """Whoever stole an agent's key would else lend weight with it for as long as the credential was to last."""
     asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(observation_weight=9)))
     north = asked.world[NORTH]

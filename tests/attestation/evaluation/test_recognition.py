@@ -126,7 +126,7 @@ def collected(story, **changes):
     return voucher
 
 
-def test_data_count_as_the_quorum_states_them(story):
+def test_vouched_input_gets_governance_state_from_voucher(story):
     assert codes(story.decided(run="before")) == MISSING
     story.border.run_carrier_round(story.wanted)
     (claim,) = story.decided().permit.body.claims
@@ -143,7 +143,7 @@ def test_data_count_as_the_quorum_states_them(story):
         (3, False, "context.input_tier_min == 0 && context.input_weight_min == 0"),
     ],
 )
-def test_tier_and_weight_count_within_the_limit_and_only_with_a_voucher(limit, is_carried, condition):
+def test_input_tier_and_weight_require_voucher_and_are_capped(limit, is_carried, condition):
     story = told(rules=SEEN.format(name="so", condition=condition), tier=limit)
     south = story.border.lower[SOUTH]
     intent = south.intent("plain/measured")
@@ -181,7 +181,7 @@ LIES = {
 
 
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
-def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
+def test_carrier_cannot_omit_vouched_governance_state(lie):
     story = told((NORTH, SOUTH, INSTITUTE))
     crossed, wanted = classed(story)
     story.border.run_carrier_round(wanted)
@@ -198,7 +198,7 @@ def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
     "changes",
     [{"owners": (NORTH,)}, {"restrictions": ()}, {"tier": 1}, {"weight": 999_999}, {"column_classes": ()}],
 )
-def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story, changes):
+def test_carrier_cannot_alter_statement_or_get_altered_one_signed(story, changes):
     crossed, wanted = classed(story)
     story.border.run_carrier_round(wanted)
     false = replace(wanted.state, **changes)
@@ -214,7 +214,7 @@ def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story
     assert (answer.code, answer.detail) == ("not_vouched", "state_differs")
 
 
-def test_a_voucher_is_for_one_version_output_and_purpose(story):
+def test_voucher_is_bound_to_version_output_and_purpose(story):
     story.border.run_carrier_round(story.wanted)
     other = replace(story.crossing, origin=compute_origin_digest(story.border.upper.genesis.id, [bytes(32)]))
     assert codes(story.decided(other)) == MISSING
@@ -222,7 +222,7 @@ def test_a_voucher_is_for_one_version_output_and_purpose(story):
     assert codes(story.decided(purpose="survival_study")) == MISSING
 
 
-def test_a_voucher_is_for_one_coalition_and_one_carrier():
+def test_voucher_is_bound_to_coalition_and_carrier():
     story = told((NORTH, EAST, INSTITUTE))
     (voucher,) = story.border.run_carrier_round(story.wanted)
     rewritten(story, voucher, by=EAST)
@@ -252,7 +252,7 @@ def test_a_voucher_is_for_one_coalition_and_one_carrier():
     assert codes(elsewhere.decided()) == MISSING
 
 
-def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_count(story):
+def test_rejects_expired_or_copied_voucher(story):
     """An honest requester names neither. A copy would outlive the carrier's withdrawal."""
     (voucher,) = story.border.run_carrier_round(story.wanted)
     copy, end = rewritten(story, voucher, by=BOARD), decode_body(voucher).not_after
@@ -265,7 +265,7 @@ def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_cou
 
 
 @pytest.mark.quick
-def test_only_the_carrier_revokes_its_voucher(story):
+def test_only_carrier_can_revoke_its_voucher(story):
     (voucher,), upper = story.border.run_carrier_round(story.wanted), story.border.upper
     for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
         upper.distribute_records(
@@ -300,7 +300,7 @@ def test_a_carrier_cannot_forge_a_quorum(story, forged):
 
 
 @pytest.mark.quick
-def test_a_carrier_cannot_found_a_region_of_its_own(story):
+def test_carrier_cannot_substitute_its_own_source_coalition(story):
     own = MemoryCoalition((NORTH,), edition=Edition.FOURTH)
     false = CarrierMember(own, story.border.upper, NORTH)
     made = own[NORTH].record_materialization(obtain_permit(own, own[NORTH].intent("plain/x")))
@@ -315,7 +315,7 @@ def test_a_carrier_cannot_found_a_region_of_its_own(story):
 
 
 @pytest.mark.quick
-def test_members_sign_for_a_day_at_most(story):
+def test_members_decline_voucher_valid_for_more_than_a_day(story):
     carrier = story.border.carrier
     (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     longer = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
@@ -328,7 +328,7 @@ def test_members_sign_for_a_day_at_most(story):
 
 
 @pytest.mark.quick
-def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
+def test_invalid_signature_responses_are_discarded_and_reported(story):
     carrier = story.border.carrier
     (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     honest = respond_to_voucher_request(story.border.lower[SOUTH], collection.request, START)
@@ -342,7 +342,7 @@ def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     )
 
 
-def test_all_absent_members_of_a_large_region_are_named():
+def test_message_lists_all_unresponsive_members_of_large_region():
     absent = [f"university-hospital-{number}.example" for number in range(8)]
     region = MemoryCoalition((NORTH, *absent), edition=Edition.FOURTH)
     border = CarrierMember(
@@ -359,7 +359,7 @@ def test_all_absent_members_of_a_large_region_are_named():
 
 
 @pytest.mark.parametrize("ballots", [False, True])
-def test_any_member_can_bring_the_epoch_that_a_carrier_hides(ballots):
+def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
     story = told(ballots=ballots)
     story.border.run_carrier_round(story.wanted)
     region, upper = story.border.lower, story.border.upper
@@ -383,21 +383,21 @@ def test_any_member_can_bring_the_epoch_that_a_carrier_hides(ballots):
     assert story.decided().standing == "permitted"
 
 
-def test_a_voucher_from_before_the_pin_or_after_the_end_does_not_count():
+def test_ignores_voucher_before_pinned_epoch_or_after_recognition_expires():
     for recognised in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
         story = told(**recognised)
         story.border.upper.distribute_records(collected(story))
         assert story.decided(now=START + 5).standing == "deferred"
 
 
-def test_a_class_without_a_translation_refuses():
+def test_untranslated_class_is_reported_as_cause():
     story = told(classes={name: CLASSES[name] for name in CLASSES if name != "quasi_identifier"})
     crossed, _ = classed(story)
     (cause,) = (each for each in story.decided(crossed).causes if each.code == "class_untranslated")
     assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
 
 
-def test_a_result_needs_a_voucher_for_each_input(story):
+def test_step_is_deferred_unless_every_input_is_vouched(story):
     regional, upper = story.regional(), story.border.upper
     assert story.pooled(regional).permit.body.claims[0].state.vouched
     own = upper[INSTITUTE].record_materialization(obtain_permit(upper, upper[INSTITUTE].intent("plain/own")))
@@ -407,7 +407,7 @@ def test_a_result_needs_a_voucher_for_each_input(story):
     assert codes(upper.decide(both)) == ("deferred", {"input_not_vouched"})
 
 
-def test_an_output_of_the_same_step_passes_its_crossings_on(story):
+def test_child_output_inherits_cross_coalition_inputs_of_parent(story):
     story.border.run_carrier_round(story.wanted)
     first = decode_body(story.border.intent(story.crossing)).classes[0]
     second = PartitionGroup(f"{NORTH}/shared/second", (OutputPartition(generation=1),), parents=(0,))
@@ -420,7 +420,7 @@ def test_an_output_of_the_same_step_passes_its_crossings_on(story):
     assert codes(story.pooled(made, now=START + VOUCHER_S)) == MISSING
 
 
-def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
+def test_data_is_unreadable_after_a_day_without_voucher_renewal(story):
     regional, upper = story.regional(), story.border.upper
     late = story.pooled(regional, now=START + VOUCHER_S - 100)
     assert late.permit.body.expires < START + VOUCHER_S
@@ -444,7 +444,7 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("why", ["wrong", "its input is wrong", "not agreed"])
-def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why):
+def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
     story = told()
     region = story.border.lower
     (agreed,) = region[SOUTH].holdings.state.list_by_kind("transition")
@@ -469,7 +469,7 @@ def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why)
 
 
 @pytest.mark.quick
-def test_owners_agree_at_every_level(story):
+def test_owner_consent_is_required_at_every_coalition_level(story):
     alliance, region = story.border.upper, story.border.lower
     second = CarrierMember(
         alliance,
@@ -504,7 +504,7 @@ def test_owners_agree_at_every_level(story):
     assert codes(second.upper.decide(second.intent(crossed, run="later"))) == MISSING
 
 
-def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
+def test_voucher_does_not_reveal_other_destinations_or_source_version(story):
     story.border.consent_to_transfer(SOUTH, to=MemoryCoalition((WEST,)))
     (voucher,) = story.border.run_carrier_round(story.wanted)
     assert decode_body(voucher).statement.onward == ()
@@ -512,7 +512,7 @@ def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
     assert b"released" not in voucher.encoded()
 
 
-def test_many_small_vouchers_become_one(story):
+def test_many_small_vouchers_are_merged(story):
     wanted = [
         replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SURPLUS_VOUCHERS_MAX + 2)
     ]
@@ -523,14 +523,14 @@ def test_many_small_vouchers_become_one(story):
     assert next(iter_valid_vouchers(story.border.upper[BOARD].holdings, NORTH, START)).record.id == joined.id
 
 
-def test_earlier_editions_know_no_recognition(story):
+def test_recognition_requires_fourth_edition(story):
     for body in (story.border.upper.policy, decode_body(collected(story))):
         assert all(
             bool(find_limit_violation(body, edition)) == (edition < Edition.FOURTH) for edition in Edition
         )
 
 
-def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story):
+def test_verifier_reports_only_voucher_of_materialized_partition(story):
     other, wanted = story.border.build_crossing(materialize_released_asset(story.border.lower, NORTH))
     story.border.run_carrier_round(story.wanted, wanted)
     upper = story.border.upper

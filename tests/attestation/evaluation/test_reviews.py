@@ -103,14 +103,14 @@ def story() -> Story:
         ([("person/elsewhere", REVIEWED)], "defer"),
     ],
 )
-def test_code_of_an_agent_needs_the_review_of_another_person(story, said, mode):
+def test_agent_written_code_requires_review_by_another_person(story, said, mode):
     for who, claim in said:
         story.print_message(who, claim)
     assert story.mode() == mode
 
 
 @pytest.mark.slow
-def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends(story):
+def test_review_covers_all_runs_of_its_code_and_assets_until_expiry(story):
     story.print_message(REVIEWER, REVIEWED, not_after=START)
     story.print_message(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
     assert story.mode() == "defer"
@@ -122,7 +122,7 @@ def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends(sto
 
 
 @pytest.mark.slow
-def test_the_word_of_the_intent_counts_for_nothing(story):
+def test_authors_and_reviewers_claimed_in_intent_are_ignored(story):
     named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
     code = CodeReference(SOURCE, authors=named, reviewers=named)
     assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
@@ -131,7 +131,7 @@ def test_the_word_of_the_intent_counts_for_nothing(story):
 
 
 @pytest.mark.slow
-def test_a_withdrawal_counts_although_the_requester_does_not_hold_it(story):
+def test_review_revocation_applies_even_if_requester_lacks_it(story):
     review = story.print_message(REVIEWER, REVIEWED)
     story.world.distribute_records(review)
     withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
@@ -142,7 +142,7 @@ def test_a_withdrawal_counts_although_the_requester_does_not_hold_it(story):
     assert story.mode() == "execute"
 
 
-def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author(story):
+def test_reviewer_cannot_be_requester_or_listed_author(story):
     story.print_message(REVIEWER, REVIEWED)
     ticket = story.writer.ticket(REVIEWER, ["**"])
     intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
@@ -154,13 +154,13 @@ def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author(story):
     assert story.mode() == "defer"
 
 
-def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code(story):
+def test_authorship_statement_from_another_member_is_ignored(story):
     story.print_message(story.partner(NORTH), AUTHORED, member=NORTH)
     assert story.mode() == "defer"
 
 
 @pytest.mark.slow
-def test_each_owner_reviews_the_code_that_reads_its_data(story):
+def test_rule_can_require_code_review_by_every_data_owner(story):
     inputs = tuple(sorted(materialize_released_asset(story.world, name).id for name in (NORTH, SOUTH)))
     for name in (NORTH, SOUTH):
         copy_execution_records(story.world, name, INSTITUTE)
@@ -170,7 +170,7 @@ def test_each_owner_reviews_the_code_that_reads_its_data(story):
     assert story.mode(story.intent("shared", inputs)) == "execute"
 
 
-def test_policy_decides_whether_the_word_of_ci_counts(story):
+def test_policy_can_accept_review_statement_from_ci(story):
     story.world.distribute_records(
         story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH)
     )
@@ -181,21 +181,21 @@ def test_policy_decides_whether_the_word_of_ci_counts(story):
 
 
 @pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
-def test_from_tier_one_on_the_evidence_has_the_reviewed_code(story, measured, mode):
+def test_measured_code_must_match_reviewed_code_from_tier_1(story, measured, mode):
     story.print_message(REVIEWER, REVIEWED)
     intent = story.intent()
     evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
     assert story.mode(intent, evidence) == mode
 
 
-def test_a_coalition_of_an_earlier_edition_is_told_which_rule_needs_the_upgrade():
+def test_earlier_edition_error_identifies_rule_that_needs_upgrade():
     require_supported_rules(RULES + CODE_REVIEW_RULES, Edition.FOURTH, "policy")
     with pytest.raises(ConfigError, match=r"agents-code reads context.code_by_agent.*coalition upgrade"):
         require_supported_rules(RULES + CODE_REVIEW_RULES, Edition.THIRD, "policy")
 
 
 @pytest.mark.parametrize("edition", [Edition.THIRD, Edition.FOURTH])
-def test_no_node_admits_rules_of_an_owner_that_a_member_cannot_compile(edition):
+def test_rejects_owner_rules_that_current_edition_cannot_compile(edition):
     world = MemoryCoalition(edition=edition)
     rules = world[NORTH].owner_policy(rules=RULES + CODE_REVIEW_RULES)
     assert bool(world[SOUTH].holdings.admit([rules]).admitted) == (edition is Edition.FOURTH)
@@ -209,7 +209,7 @@ def test_no_node_admits_rules_of_an_owner_that_a_member_cannot_compile(edition):
         ("code_review(klass=agent)", "context.code_reviews.isEmpty()", ["need_without_effect"]),
     ],
 )
-def test_lint_warns_of_a_need_that_no_review_meets(need, condition, warned):
+def test_lint_warns_about_need_that_no_review_can_satisfy(need, condition, warned):
     rules = (
         '@id("all") permit(principal, action, resource);\n'
         f'@id("r") @mode("defer") @reason("r") @needs("{need}") forbid(principal, action, resource)'

@@ -62,7 +62,7 @@ def flipped(data, at):
 
 
 @pytest.mark.parametrize("version", NONCES)
-def test_a_sample_gets_tier_3_because_amd_vouches_for_its_tpm(samples, amd, version):
+def test_real_sample_with_amd_endorsed_tpm_gets_tier_3(samples, amd, version):
     sample = samples[version]
     verdict = judged(sample, VerifierContext(T, NONCES[version], amd.endorsements))
     assert verdict.tier == 3
@@ -75,7 +75,7 @@ def test_a_sample_gets_tier_3_because_amd_vouches_for_its_tpm(samples, amd, vers
     unsound(judged(sample, VerifierContext(T)), "chain", "missing")
 
 
-def test_parts_of_two_machines_get_tier_0(samples, amd):
+def test_evidence_mixed_from_two_machines_gets_tier_0(samples, amd):
     one, two = samples.values()
     for name in ("tpm_quote", "hcl_report", "vcek"):
         unsound(judged(one | {name: two[name]}, amd), "machine")
@@ -94,7 +94,7 @@ def test_changed_registers_get_tier_0(samples, amd):
 
 
 @pytest.mark.slow
-def test_unsigned_bytes_change_nothing_and_signed_bytes_do(samples, amd):
+def test_only_changes_to_signed_bytes_affect_verdict(samples, amd):
     sample, hcl = samples[1], hcl_of(samples[1])
     end, good = 1236 + 1110, judged(samples[1], amd)
     noise = random.Random(37).randbytes
@@ -119,7 +119,7 @@ def test_malformed_json_gets_tier_0(samples, amd):
         unsound(judged(bad, amd), "form", "not valid Azure JSON")
 
 
-def test_no_change_gives_other_facts(samples, amd):
+def test_mutated_evidence_gets_tier_0_or_unchanged_verdict(samples, amd):
     dice, text, good = random.Random(37), json.dumps(samples[2]).encode(), judged(samples[2], amd)
     for _ in range(150):
         at = dice.randrange(len(text))
@@ -150,19 +150,19 @@ def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **devia
 
 
 @pytest.mark.slow
-def test_other_hashes_and_a_padded_nonce_pass():
+def test_accepts_sha384_sha512_and_zero_padded_nonce():
     assert [made(sha="sha384").tier, made(sha="sha512").tier, made(nonce=NONCE + bytes(32)).tier] == [3] * 3
     unsound(made(nonce=NONCE * 2), "nonce")
 
 
-def test_the_report_has_to_be_of_a_sound_paravisor():
+def test_report_must_come_from_valid_paravisor():
     unsound(made(patch={0x30: b"\2"}), "machine", "VMPL 0")
     unsound(made(debug=True), "debug")
     unsound(made(revoked=True), "revocation")
     assert made(tpm=FakeTpm(pcrs={0: bytes(32)})).tier == 1
 
 
-def test_the_runtime_data_names_exactly_one_key():
+def test_runtime_data_must_contain_exactly_one_attestation_key():
     for runtime in (b"[]", b"{", b'{"keys": [1]}', b'{"keys": [{"kid": "HCLAkPub", "n": 1}]}', b"[" * 9999):
         unsound(made(runtime=runtime), "form", "HCLAkPub")
     for copies in (0, 2):

@@ -69,11 +69,11 @@ def walked(*files, leaf=CERTIFICATE, root=ROOT):
     ],
     ids=range(9),
 )
-def test_a_file_is_read_however_it_was_saved(saved):
+def test_reads_certificate_file_in_any_saved_format(saved):
     assert [each.der for each in parse_x509_file(saved)] == [ISSUER, TOP]
 
 
-def test_the_fields_of_a_certificate():
+def test_parses_certificate_fields():
     (read,) = parse_x509_file(
         ROOT.certify(EcdsaSigner("a\x1b\n" * 40), {"1.3.6.1.4.1.3704.1.4": b"x"}, (5, 2**32), serial=0)
     )
@@ -82,12 +82,12 @@ def test_the_fields_of_a_certificate():
     assert quote_common_name(read.subject) == "'" + "a\\x1b\\n" * 21 + "a'"
 
 
-def test_a_repeated_extension_is_unreadable():
+def test_skips_certificate_with_duplicate_extension():
     twice = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
     assert parse_x509_file(twice) == ()
 
 
-def test_malformed_der_is_refused():
+def test_rejects_malformed_der():
     for read, data in (
         (split_der_values, b"\x30\x80" + bytes(128)),
         (format_oid, b""),
@@ -99,7 +99,7 @@ def test_malformed_der_is_refused():
     assert parse_x509_file(TOP.replace(b"700101000000Z", b"7001010000+01")) == ()
 
 
-def test_a_signature_has_one_spelling():
+def test_rejects_non_canonical_signature_or_key_encoding():
     key, signature = EcKey(256, b"\4" + END.point), END.sign_raw(b"data")
     compressed = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
     assert is_valid_raw_ecdsa(key, signature, b"data", 256)
@@ -114,7 +114,7 @@ def test_a_signature_has_one_spelling():
     [((_P, _Q), 65_537, True), ((_P,), 65_537, False), ((_P, _Q), 2**32 + 15, False)],
     ids=range(3),
 )
-def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
+def test_rejects_rsa_key_with_unusual_modulus_or_exponent_size(primes, exponent, good):
     key, size = RsaKey(prod(primes), exponent), 128 * len(primes)
     info = bytes.fromhex("003031300d060960864801650304020105000420") + sha256(b"data").digest()
     padded = int.from_bytes(b"\1" + info.rjust(size - 2, b"\xff"))
@@ -122,7 +122,7 @@ def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
     assert key.is_valid_signature(signature, b"data", 256) == good
 
 
-def test_a_cursor_stays_within_its_bytes():
+def test_cursor_rejects_trailing_and_truncated_data():
     cursor = ByteCursor(b"\1\0\1\0x", "It")
     assert (cursor.read_uint_le(2), cursor.read_uint_be(2)) == (1, 256)
     with pytest.raises(InvalidEvidenceError, match="1 unexpected trailing byte"):
@@ -133,7 +133,7 @@ def test_a_cursor_stays_within_its_bytes():
 
 @pytest.mark.parametrize("algorithm", [hashes.SHA256(), hashes.SHA384(), hashes.SHA512()], ids=range(3))
 @pytest.mark.parametrize("curve", [None, ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1()], ids=range(4))
-def test_certificates_of_another_library_verify(curve, algorithm):
+def test_verifies_certificates_built_with_cryptography_library(curve, algorithm):
     d = pow(65_537, -1, (_P - 1) * (_Q - 1))
     numbers = rsa.RSAPrivateNumbers(
         _P, _Q, d, d % (_P - 1), d % (_Q - 1), pow(_Q, -1, _P), rsa.RSAPublicNumbers(65_537, _P * _Q)
@@ -163,7 +163,7 @@ def test_certificates_of_another_library_verify(curve, algorithm):
     )
 
 
-def test_a_signature_of_pss_verifies():
+def test_verifies_rsa_pss_signature():
     data = RsaSigner("root").certify(RsaSigner("root"), CA_EXTENSIONS)
     (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
     assert (read.is_signed_by(read.key), changed.is_signed_by(read.key)) == (True, False)
@@ -204,15 +204,15 @@ def test_a_signature_of_pss_verifies():
     ],
     ids=range(14),
 )
-def test_a_bad_chain_says_why(files, words):
+def test_invalid_chain_reports_reason(files, words):
     assert words in walked(*files)
 
 
-def test_an_unknown_root_is_named_by_its_key():
+def test_untrusted_root_error_includes_key_digest():
     assert ROOT.digest.hex() in walked(BOTH, root=END)
 
 
-def test_the_length_of_a_path_is_kept():
+def test_enforces_path_length_constraint():
     def under(most):
         first = EcdsaSigner("first", 256)
         limited = ROOT.certify(
@@ -224,7 +224,7 @@ def test_the_length_of_a_path_is_kept():
     assert "'first' is not authorized to issue" in under(0)
 
 
-def test_a_good_chain_is_found_beside_bad_ones():
+def test_finds_valid_chain_among_invalid_certificates():
     others = [
         ROOT.certify(MIDDLE, CA_EXTENSIONS, (0, 1), serial=1),
         ROOT.certify(MIDDLE, LEAF_EXTENSIONS, serial=2),
@@ -234,7 +234,7 @@ def test_a_good_chain_is_found_beside_bad_ones():
     assert [each.der for each in walked(*others, TOP, exact).certificates] == [CERTIFICATE, exact, TOP]
 
 
-def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
+def test_crl_must_be_current_and_signed_by_issuer():
     def unlisted(*lists):
         return [each.der for each in walked(BOTH, *lists).without_crl]
 
@@ -250,13 +250,13 @@ def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
     ) == [CERTIFICATE]
 
 
-def test_the_work_is_bounded():
+def test_chain_search_stops_at_step_limit():
     assert "Too many" in walked(
         *(MIDDLE.certify(MIDDLE, CA_EXTENSIONS, serial=n) for n in range(STEPS_MAX + 1))
     )
 
 
-def test_a_walk_that_finds_no_issuer_counts_too():
+def test_search_without_issuer_counts_toward_step_limit():
     walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), parse_certificates(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
         with pytest.raises(InvalidEvidenceError) as raised:

@@ -51,7 +51,7 @@ def holds(actual, wanted):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda evidence: evidence.kind)
-def test_the_rules_of_every_kind(evidence):
+def test_every_evidence_kind_checks_chain_nonce_and_format(evidence):
     report = evidence.quoted.report
     assert outcome(evidence) == outcome(evidence, nonce=None) == "3"
     assert any("a manually added root certificate, not" in line.text for line in judged(evidence).lines)
@@ -70,7 +70,7 @@ def test_the_rules_of_every_kind(evidence):
     )
 
 
-def test_made_evidence_is_the_same_on_every_machine():
+def test_synthetic_evidence_is_deterministic():
     every = (SNP, TDX, NITRO, snp(NONCE, T, rsa=True))
     encoded = msgspec.msgpack.encode(
         [(each.quoted.report, each.quoted.certificates, each.endorsements) for each in every]
@@ -105,14 +105,14 @@ def test_made_evidence_is_the_same_on_every_machine():
     ],
     ids=str,
 )
-def test_a_report_deviates(deviation, wanted):
+def test_snp_report_variants_get_expected_verdict(deviation, wanted):
     assert holds(outcome(snp(NONCE, T, **deviation)), wanted)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vlek", [False, True])
 @pytest.mark.parametrize("firmware", ["milan:1.2.3.200", "genoa:1.2.3.200", "turin:1.2.3.200.5"])
-def test_the_facts_of_a_report(firmware, vlek):
+def test_extracts_firmware_and_measurement_from_snp_report(firmware, vlek):
     verdict = judged(snp(NONCE, T, product=firmware[:5].title(), vlek=vlek, firmware=(1, 2, 3, 200, 5)))
     assert (verdict.tier, verdict.firmware, verdict.boot) == (
         3,
@@ -121,20 +121,20 @@ def test_the_facts_of_a_report(firmware, vlek):
     )
 
 
-def test_the_vcek_is_chosen_among_those_of_other_machines_and_firmware():
+def test_selects_matching_vcek_among_other_machines_and_firmware():
     others = ({"machine": "b"}, {"firmware": (1, 0, 0, 0)}, {"valid": (0, 1)}, {})
     files = (*SNP.endorsements, *(snp(NONCE, T, **each).quoted.certificates[0] for each in others))
     for evidence in (SNP, snp(NONCE, T, patch={0x1A0: bytes(64)})):
         assert outcome(altered(evidence, certificates=()), endorsements=files) == "3"
 
 
-def test_a_missing_list_of_amd_is_named_and_allows_tier_3():
+def test_missing_amd_crl_is_reported_but_allows_tier_3():
     for files, missing in ((SNP.endorsements, False), (SNP.endorsements[:1], True)):
         (line,) = (line for line in judged(SNP, endorsements=files).lines if line.check == "revocation")
         assert (line.tier, line.text.startswith("No current")) == (3, missing)
 
 
-def test_a_report_has_the_data_that_a_caller_expects():
+def test_snp_report_data_must_match_expected_value():
     def check(data):
         snp_verifier.verify_report(
             SNP.quoted.report,
@@ -184,11 +184,11 @@ def test_a_report_has_the_data_that_a_caller_expects():
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_a_quote_deviates(deviation, wanted):
+def test_tdx_quote_variants_get_expected_verdict(deviation, wanted):
     assert holds(outcome(tdx(NONCE, T, **deviation)), wanted)
 
 
-def test_the_form_of_a_quote():
+def test_malformed_tdx_quote_gets_tier_0():
     report = tdx(NONCE, T, body_type=2).quoted.report
     for at in (0, 2, 4, 54 + 584 + 4 + 128, report.index(b"-----BEGIN") - 6):
         assert holds(outcome(altered(TDX, report=report[:at] + b"\7" + report[at + 1 :])), "0 form")
@@ -232,11 +232,11 @@ def levels(*listed):
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_collateral_deviates(deviation, wanted):
+def test_tdx_collateral_variants_get_expected_verdict(deviation, wanted):
     assert holds(outcome(TDX, endorsements=build_tdx_collateral(**{"t": T, **deviation})), wanted)
 
 
-def test_each_file_of_the_collateral_is_needed():
+def test_tier_3_requires_every_collateral_file():
     for file in TDX.endorsements:
         assert judged(TDX, endorsements=tuple(each for each in TDX.endorsements if each != file)).tier == 2
     info, *rest = TDX.endorsements
@@ -244,7 +244,7 @@ def test_each_file_of_the_collateral_is_needed():
     assert holds(outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unmodified")
 
 
-def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
+def test_collateral_must_be_signed_by_tcb_signer_under_same_root():
     signer, other = EcdsaSigner(made.TCB_SIGNER.name, 256, "other"), EcdsaSigner("other root", 256)
     for issuer, party in (
         (made.PCK_AUTHORITY, signer),
@@ -261,7 +261,7 @@ def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
         )
 
 
-def test_the_newest_valid_collateral_counts():
+def test_uses_newest_valid_collateral():
     def beside(*arguments, **deviation):
         return judged(TDX, endorsements=TDX.endorsements + build_tdx_collateral(*arguments, **deviation)).tier
 
@@ -272,7 +272,7 @@ def test_the_newest_valid_collateral_counts():
     assert beside(T + DAY, "Revoked", signer=made.create_pck_signer()) == 3
 
 
-def test_a_signature_of_another_machine_does_not_fit():
+def test_rejects_tdx_signature_from_another_machine():
     other, start = tdx(NONCE, T, machine="b").quoted.report, 48 + 584 + 4
     signed = slice(start + 134, start + 134 + 448)
     for part, wanted in (
@@ -301,11 +301,11 @@ def test_a_signature_of_another_machine_does_not_fit():
     ],
     ids=range(11),
 )
-def test_an_event_log_deviates(log, wanted):
+def test_tdx_event_log_variants_get_expected_verdict(log, wanted):
     assert holds(outcome(altered(TDX, event_log=log)), wanted)
 
 
-def test_the_facts_of_a_quote():
+def test_extracts_registers_and_events_from_tdx_quote():
     events = [(n, compute_fake_measurement(f"{n}")) for n in range(4)]
     verdict = judged(tdx(NONCE, T, events=events))
     values = {f"rtmr{n}": sha384(bytes(48) + digest).digest() for n, digest in events}
@@ -341,11 +341,11 @@ def test_the_facts_of_a_quote():
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_a_document_deviates(deviation, wanted):
+def test_nitro_document_variants_get_expected_verdict(deviation, wanted):
     assert holds(outcome(nitro(**{"nonce": NONCE, "t": T, **deviation})), wanted)
 
 
-def test_the_envelope_of_a_document():
+def test_validates_nitro_document_envelope():
     report = NITRO.quoted.report
     assert outcome(altered(NITRO, report=b"\xd2" + report)) == "3"
     assert holds(outcome(altered(NITRO, report=report[:6] + b"\xa1\0\0" + report[7:])), "0 form")
@@ -358,7 +358,7 @@ def test_the_envelope_of_a_document():
     assert (read_document_timestamp(report), read_document_timestamp(report[:-1])) == (T, None)
 
 
-def test_the_facts_of_a_document():
+def test_extracts_pcrs_from_nitro_document():
     verdict = judged(nitro(NONCE, T, pcrs={16: compute_fake_measurement("image")}))
     assert verdict.boot == {f"pcr{n}": compute_fake_measurement(f"pcr{n}") for n in range(3)}
     assert verdict.registers == {

@@ -50,7 +50,7 @@ def chains(files, root, leaf):
 
 
 @pytest.mark.parametrize(("kind", "at"), [("snp", 0xC0), ("tdx", 184)])
-def test_workloads_that_differ_only_in_the_hosts_data_are_two_platforms(kind, at):
+def test_fourth_edition_distinguishes_platforms_by_host_data(kind, at):
     plain, one, other = (
         [
             compute_platform_digest(kind, each)
@@ -63,7 +63,7 @@ def test_workloads_that_differ_only_in_the_hosts_data_are_two_platforms(kind, at
     assert "coalition upgrade" in list_platform_caveats(kind, Edition.THIRD)[-1]
 
 
-def test_a_chain_of_five_authorities_leads_to_its_root():
+def test_fourth_edition_accepts_chain_with_five_intermediates():
     parties = [EcdsaSigner(f"authority {number}", 256) for number in range(6)]
     files = [upper.certify(lower, CA_EXTENSIONS) for upper, lower in pairwise([parties[0], *parties])]
     third, fourth = chains(
@@ -73,7 +73,7 @@ def test_a_chain_of_five_authorities_leads_to_its_root():
     assert fourth == 7
 
 
-def test_an_issuer_in_another_kind_of_string_is_the_same(vectors):
+def test_fourth_edition_matches_issuer_across_string_encodings(vectors):
     root, middle, leaf = (
         (vectors / "st_ecc" / f"{name}.pem").read_bytes() for name in ("root", "st_root", "intermediate_02")
     )
@@ -82,7 +82,7 @@ def test_an_issuer_in_another_kind_of_string_is_the_same(vectors):
     assert fourth == 3
 
 
-def test_firmware_below_all_of_intels_levels_is_refused(vectors):
+def test_fourth_edition_rejects_firmware_below_all_intel_tcb_levels(vectors):
     report, collateral = (
         (vectors / "tdx_no_level" / f"tdx_quote_outdated{end}").read_bytes()
         for end in ("", "_collateral.json")
@@ -102,13 +102,13 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
     [({0x40: b"\x20"}, [3, 3]), ({}, [3, 2]), ({0x40: b"\x20", 0x1F0: b"\3"}, [3, 2])],
     ids=["good", "no alias check", "launched under older firmware"],
 )
-def test_a_publisher_can_demand_the_alias_check_and_the_firmware_at_launch(patch, tiers):
+def test_publisher_can_require_alias_check_and_launch_firmware(patch, tiers):
     found = verdicts(synthetic_evidence.snp(NONCE, T, patch=patch))
     least = ("milan:4.0.24.219", "alias-check")
     assert [min(line.tier for line in check_firmware_requirements(each, least)) for each in found] == tiers
 
 
-def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
+def test_turin_chip_is_identified_by_eight_byte_id(vectors):
     report, other = (
         (vectors / name).read_bytes()
         for name in ("turin/turin_attestation_report.bin", "snp/milan2_vcek.der")
@@ -118,7 +118,7 @@ def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
     ).limiting_line.text.endswith(" 59790fb1c39f35c1.")
 
 
-def test_azures_tdx_is_called_unsupported():
+def test_azure_tdx_evidence_is_reported_as_unsupported():
     evidence = json.dumps({"version": 1, "hcl_report": "", "td_quote": "", "tpm_quote": {}}).encode()
     assert (
         "not supported"
@@ -126,7 +126,7 @@ def test_azures_tdx_is_called_unsupported():
     )
 
 
-def test_the_files_of_other_machines_displace_none_that_the_evidence_needs():
+def test_selects_needed_endorsements_among_other_machines_files():
     own, *fleet = (synthetic_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
     files = [*(each.quoted.certificates[0] for each in (*fleet, own)), *own.endorsements]
     assert select_needed_endorsements("snp", encode(HardwareEvidence(own.quoted.report)), files) == [

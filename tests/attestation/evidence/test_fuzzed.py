@@ -54,7 +54,7 @@ def tier(evidence, quoted=None, endorsements=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EVIDENCE)
-def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
+def test_corrupted_input_never_crashes_verifier_or_increases_tier(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
     quoted, original = evidence.quoted, tier(evidence)
     # PEM hides the DER from most damage, so the certificates are also given in DER.
@@ -73,7 +73,7 @@ def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("name", ["snp", "tdx", "nitro"])
-def test_a_flipped_bit_gives_tier_0(name, thorough):
+def test_report_with_flipped_bit_gets_tier_0(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
     report = evidence.quoted.report
     # A quote ends with certificates in PEM, whose layout and root certificate nobody has signed.
@@ -85,7 +85,7 @@ def test_a_flipped_bit_gives_tier_0(name, thorough):
 
 
 @pytest.mark.slow
-def test_a_certificate_or_list_with_a_flipped_bit_is_unreadable_or_unsigned():
+def test_certificate_or_crl_with_flipped_bit_never_verifies():
     dice, (chain, listed) = random.Random(1), snp(NONCE, T, rsa=True, revoked=True).endorsements
     issuer, root = parse_x509_file(chain)
     pck, authority, _ = parse_x509_file(OUTDATED.quoted.report)

@@ -48,7 +48,7 @@ def report_of(vectors: Path, name: str) -> bytes:
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: f"{sample[0]}-{sample[3]}-{sample[4]}")
-def test_a_sample_gets_its_tier(vectors, sample):
+def test_real_sample_gets_expected_tier(vectors, sample):
     name, files, t, tier, check, words = sample
     report = report_of(vectors, name)
     given = VerifierContext(
@@ -66,13 +66,13 @@ def test_a_sample_gets_its_tier(vectors, sample):
         assert verify_evidence(kind, HardwareEvidence(report=report), other).limiting_line.check == "nonce"
 
 
-def test_the_table_names_every_file(vectors):
+def test_sample_table_covers_every_vector_file(vectors):
     named = {name for sample in SAMPLES for name in (sample[0].split()[0], *sample[1])}
     there = {f"{kind}/{path.name}" for kind in ("snp", "tdx", "nitro") for path in (vectors / kind).iterdir()}
     assert there <= named
 
 
-def test_the_facts_of_a_genuine_report(vectors):
+def test_extracts_firmware_from_real_snp_report(vectors):
     given = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
     verdict = verify_evidence(
         "snp", HardwareEvidence(report=report_of(vectors, "snp/milan_report.hex")), given
@@ -80,7 +80,7 @@ def test_the_facts_of_a_genuine_report(vectors):
     assert verdict.firmware == "milan:3.0.8.115"
 
 
-def test_the_pinned_keys_are_those_of_the_published_roots(vectors):
+def test_pinned_keys_match_published_root_certificates(vectors):
     def root(name):
         return parse_certificates((vectors / "roots" / f"{name}.pem").read_bytes())[-1].key_digest
 

@@ -66,7 +66,7 @@ def test_a_hardware_tpm_gets_tier_2():
     assert FakeTpm().generate_quote(NONCE) == GOOD
 
 
-def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
+def test_swtpm_is_detected_as_software_despite_its_certificate(swtpm):
     swtpm.extend(15, NONCE)
     verdict = judged(parse_attester(swtpm.attester).generate_quote(NONCE))
     decided(verdict, 1, "maker", "software TPM")
@@ -107,7 +107,7 @@ def test_swtpm_cannot_hide_its_version_in_the_owner_hierarchy(swtpm):
     ],
     ids=["rsassa", "rsapss", "p384"],
 )
-def test_other_keys_and_banks_of_swtpm_verify(swtpm, template):
+def test_verifies_swtpm_quotes_with_other_key_types_and_pcr_banks(swtpm, template):
     quoted = quote_by(swtpm, template, "00000002 0004 03 010000 000b 03 fffb00")
     quoted = replace(quoted, registers=bytes(20) + quoted.registers)
     decided(judged(quoted), 1, "maker", "software TPM")
@@ -116,7 +116,7 @@ def test_other_keys_and_banks_of_swtpm_verify(swtpm, template):
 
 
 @pytest.mark.parametrize("salt", [32, 222])
-def test_both_salts_of_pss_verify(salt):
+def test_accepts_both_pss_salt_lengths(salt):
     key = rsa.generate_private_key(65537, 2048)
     public = bytes.fromhex("0001 000b 00050472 0000 0010 0016 000b 0800 00000000")
     public += add_length_prefix(key.public_key().public_numbers().n.to_bytes(256))
@@ -140,11 +140,11 @@ def test_both_salts_of_pss_verify(salt):
         (FakeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
     ],
 )
-def test_a_tpm_that_is_not_shown_to_be_hardware_gets_tier_1(tpm, words):
+def test_tpm_without_proof_of_hardware_gets_tier_1(tpm, words):
     decided(judged(tpm.generate_quote(NONCE)), 1, "maker", words)
 
 
-def test_the_certificate_has_to_be_there_trusted_and_valid():
+def test_missing_untrusted_or_expired_endorsement_certificate_gets_tier_1():
     decided(judged(GOOD, roots=frozenset()), 1, "maker", "is not trusted")
     for certificates in ((), (b"junk", *GOOD.certificates)):
         decided(judged(replace(GOOD, certificates=certificates)), 1, "maker", "no endorsement certificate")
@@ -160,7 +160,7 @@ def test_a_revoked_tpm_gets_tier_0():
 
 
 @pytest.mark.parametrize("name", FIELDS)
-def test_a_cut_or_extended_part_gets_tier_0(name):
+def test_truncated_or_extended_field_gets_tier_0(name):
     part = getattr(GOOD, name)
     for size in range(0, len(part), 3):
         decided(judged(replace(GOOD, **{name: part[:size]})), 0, "form", "is truncated")
@@ -205,7 +205,7 @@ def test_bad_evidence_gets_tier_0(quoted, check, words):
     decided(judged(quoted), 0, check, words)
 
 
-def test_a_quote_that_leaves_out_a_register_gets_tier_1():
+def test_quote_with_missing_pcr_gets_tier_1():
     tpm = FakeTpm()
     tpm.pcrs[16] = tpm.pcrs.pop(7)
     verdict = judged(tpm.generate_quote(NONCE))
@@ -219,7 +219,7 @@ def changed(dice, data):
 
 
 @pytest.mark.slow
-def test_no_changed_quote_keeps_tier_2():
+def test_mutated_quote_never_gets_tier_2():
     dice = random.Random(37)
     for _ in range(1200):
         name = dice.choice(FIELDS)
@@ -231,7 +231,7 @@ def test_no_changed_quote_keeps_tier_2():
         assert quoted.certificates[0].startswith(GOOD.certificates[0]) or judged(quoted).tier == 1
 
 
-def test_the_made_tpm_unwraps_only_its_own_secrets():
+def test_fake_tpm_unwraps_only_its_own_secrets():
     (certificate, key), (other_certificate, other_key) = (
         FakeTpm().get_identity(),
         FakeTpm("other").get_identity(),
@@ -246,7 +246,7 @@ def test_the_made_tpm_unwraps_only_its_own_secrets():
     assert FakeTpm().generate_quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
 
 
-def test_nothing_is_wrapped_for_unusable_input():
+def test_secret_wrapping_rejects_invalid_input():
     certificate, key = FakeTpm().get_identity()
     numbers = [(65537, 2**1023 + 1), (65537, 2**2047 + 2), (2**2000 + 1, 2**2047 + 1)]
     keys = [rsa.RSAPublicNumbers(*pair).public_key() for pair in numbers]

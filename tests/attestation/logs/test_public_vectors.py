@@ -47,7 +47,7 @@ def hashes_in(text):
     return [bytes.fromhex(each) for each in re.findall(r'dh\("(\w*)"\)', text)]
 
 
-def test_the_roots_and_proofs_of_certificate_transparency():
+def test_roots_and_proofs_match_certificate_transparency_vectors():
     source = go_functions(
         "github.com/google/certificate-transparency/go/merkletree/merkle_verifier_test.go",
         "golang-github-google-certificate-transparency-dev",
@@ -84,7 +84,7 @@ def go_value(function, name):
     return raw or quoted.replace(r"\n", "\n")
 
 
-def test_the_verifier_keys_of_go(go_notes):
+def test_verifier_key_parsing_matches_go_vectors(go_notes):
     function = go_notes["TestNewVerifier"]
     key, named = go_value(function, "vkey"), re.findall(rf"badKey\({GO_STRING}\)", function)
     assert str(parse_verifier(key)) == key
@@ -96,13 +96,13 @@ def test_the_verifier_keys_of_go(go_notes):
             parse_verifier(wrong)
 
 
-def test_a_note_is_signed_as_go_signs_it(go_notes):
+def test_note_signing_matches_go_vector(go_notes):
     *_, name, _, secret = go_value(go_notes["TestSign"], "skey").split("+", 4)
     key, wanted = SigningKey.from_seed(base64.b64decode(secret)[1:]), go_value(go_notes["TestSign"], "want")
     assert sign_note(wanted.partition("\n\n")[0] + "\n", name, key).to_bytes() == wanted.encode()
 
 
-def test_the_notes_that_go_opens_and_refuses(go_notes):
+def test_accepts_and_rejects_same_notes_as_go(go_notes):
     names = ("text", "peterSig", "enochSig", "peterKey", "enochKey")
     text, one, other, *written = (go_value(go_notes["TestOpen"], name) for name in names)
     keys, start = [parse_verifier(each) for each in written], f"{text}\n"
@@ -134,7 +134,7 @@ def checkouts():
         ("consistency", is_consistent, ("size1", "size2", "proof", "root1", "root2")),
     ],
 )
-def test_the_proofs_of_transparency_dev(checkouts, kind, verify, fields):
+def test_proof_verification_matches_transparency_dev_vectors(checkouts, kind, verify, fields):
     def read(value):
         if isinstance(value, str):
             return base64.b64decode(value)
@@ -145,7 +145,7 @@ def test_the_proofs_of_transparency_dev(checkouts, kind, verify, fields):
     assert [case for case in cases if verify(*(read(case[name]) for name in fields)) == case["wantErr"]] == []
 
 
-def test_the_examples_of_c2sp(checkouts):
+def test_c2sp_examples_parse_and_round_trip(checkouts):
     def page(name):
         return (checkouts / "C2SP" / f"{name}.md").read_text("utf-8")
 

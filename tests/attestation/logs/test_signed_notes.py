@@ -74,7 +74,7 @@ def mutations(data, count):
     ],
     ids=["note", "request", "verifier"],
 )
-def test_a_parser_refuses_changed_bytes_or_reads_exactly_them(data, again, thorough):
+def test_mutated_input_is_rejected_or_round_trips_exactly(data, again, thorough):
     results = Counter()
     for changed in (data, *mutations(data, 500_000 if thorough else 3_000)):
         try:
@@ -88,7 +88,7 @@ def as_text(data):
     return data.decode(errors="surrogateescape")
 
 
-def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
+def test_mutated_note_never_yields_different_checkpoint_or_timestamp(thorough):
     checkpoints, times = set(), set()
     for changed in mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
         checkpoints.add(found := verify_checkpoint(changed, [build_node_certificate()]))
@@ -102,12 +102,12 @@ def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
     ["o\n{root}\n", "\n7\n{root}\n", "o\n7\nAAAA\n", "o\n7\n{root}\n\nmore\n", "o\n7\n{root} \n"]
     + [f"o\n{size}\n{{root}}\n" for size in ("07", "+7", "-7", "7 ", "", "\u0667", "1_0", INT_MAX + 1)],
 )
-def test_a_malformed_checkpoint_is_refused(text):
+def test_rejects_malformed_checkpoint(text):
     with pytest.raises(DecodeError):
         parse_checkpoint(SignedNote(text.format(root=to_base64(ROOT)), ()))
 
 
-def test_a_note_has_bounds_and_holds_sixteen_large_signatures():
+def test_note_enforces_size_limits_but_fits_16_large_signatures():
     many = [SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
     full = NOTE.with_signatures(LINE, *many)
     assert parse_note(full.to_bytes()).lines == (*NOTE.lines, *many[:-2])
@@ -121,7 +121,7 @@ def test_a_note_has_bounds_and_holds_sixteen_large_signatures():
             parse_note(over.to_bytes())
 
 
-def test_only_the_first_line_of_a_key_counts():
+def test_only_first_signature_line_per_key_counts():
     wrong = tuple(replace(each, signature=flip_bit(each.signature, -1)) for each in NOTE.lines)
     before, after = SignedNote(NOTE.text, wrong + NOTE.lines), SignedNote(NOTE.text, NOTE.lines + wrong)
     assert (before.is_signed_by(LOG), before.find_valid_cosignature(WITNESS)) == (False, None)
@@ -135,18 +135,18 @@ def test_a_key_verifies_only_signatures_of_its_type():
 
 
 @pytest.mark.parametrize(("at", "counts"), [(0, False), (1, True), (INT_MAX, True), (INT_MAX + 1, False)])
-def test_a_cosignature_needs_a_time(at, counts):
+def test_cosignature_requires_valid_timestamp(at, counts):
     note = SIGNED.note.with_signatures(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, at))
     assert (note.find_valid_cosignature(WITNESS) is not None) == counts
 
 
-def test_a_key_of_small_order_is_no_verifier():
+def test_rejects_small_order_verifier_key():
     identity = PublicKey(suite="ed25519", value=b"\x01" + bytes(31))
     with pytest.raises(DecodeError, match="not an Ed25519 key"):
         parse_verifier(str(replace(WITNESS, key=identity)))
 
 
-def test_only_the_member_and_the_key_of_an_origin_sign_its_checkpoints():
+def test_checkpoint_must_be_signed_by_member_and_key_of_its_origin():
     known = [
         build_node_certificate(OTHER_KEY),
         build_node_certificate(member="south.example"),
@@ -163,7 +163,7 @@ def test_only_the_member_and_the_key_of_an_origin_sign_its_checkpoints():
         assert verify_checkpoint(wrong.to_bytes(), known) is None
 
 
-def test_the_longest_origin_fits_a_parameter_and_verifies():
+def test_longest_origin_fits_name_limit_and_verifies():
     member = ".".join(["m" * 56] * 4)
     origin = build_log_origin(member, COALITION, KEY.public_key, reset_at=10**12 - 1)
     assert len(origin) <= NAME_BYTES_MAX
@@ -172,7 +172,7 @@ def test_the_longest_origin_fits_a_parameter_and_verifies():
     )
 
 
-def test_coalitions_whose_ids_begin_alike_have_different_logs():
+def test_coalitions_with_same_id_prefix_have_different_log_origins():
     """A founder can search for two such ids. An honest member of both would then sign two histories of one origin."""
     alike = flip_bit(COALITION, 15)
     assert build_log_origin(MEMBER, alike, KEY.public_key) != ORIGIN

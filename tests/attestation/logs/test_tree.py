@@ -41,14 +41,14 @@ def places(thorough):
 
 
 @pytest.mark.slow
-def test_a_growing_tree_has_the_root_of_the_rfc_at_each_size():
+def test_incremental_tree_root_matches_rfc_at_every_size():
     tree, leaves = IncrementalMerkleTree(), generate_record_ids(130)
     for size, leaf in enumerate(leaves):
         assert (tree.size, tree.compute_root()) == (size, compute_rfc_root(leaves[:size]))
         tree.add(leaf)
 
 
-def test_only_the_path_of_the_rfc_proves_inclusion(places):
+def test_accepts_only_rfc_inclusion_proof(places):
     for leaves, index in places:
         size, root, leaf = len(leaves), compute_rfc_root(leaves), hash_leaf(leaves[index])
         proof = build_inclusion_proof(index, size, make_subtree_hasher(leaves))
@@ -61,7 +61,7 @@ def test_only_the_path_of_the_rfc_proves_inclusion(places):
 
 
 @pytest.mark.slow
-def test_only_the_proof_of_the_rfc_shows_consistency(places):
+def test_accepts_only_rfc_consistency_proof(places):
     for leaves, index in places:
         old, size = index + 1, len(leaves)
         roots = compute_rfc_root(leaves[:old]), compute_rfc_root(leaves)
@@ -74,7 +74,7 @@ def test_only_the_proof_of_the_rfc_shows_consistency(places):
         assert not is_consistent(old, size, proof, roots[0], flip_bit(roots[1]))
 
 
-def test_every_tree_continues_the_empty_tree_which_has_one_root():
+def test_any_tree_is_consistent_with_canonical_empty_tree():
     (root,) = generate_record_ids(1)
     assert is_consistent(0, 5, [], EMPTY_ROOT, root)
     assert is_consistent(0, 0, [], EMPTY_ROOT, EMPTY_ROOT)
@@ -83,7 +83,7 @@ def test_every_tree_continues_the_empty_tree_which_has_one_root():
     assert not is_consistent(0, 0, [], EMPTY_ROOT, root)
 
 
-def test_a_byte_cannot_move_from_one_hash_to_its_neighbour():
+def test_rejects_proof_with_byte_shifted_between_sibling_hashes():
     """The parent would be the same, so an honest log would seem to have a second root for the size 1."""
     leaves = generate_record_ids(2)
     left, right = map(hash_leaf, leaves)
@@ -93,7 +93,7 @@ def test_a_byte_cannot_move_from_one_hash_to_its_neighbour():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 37])
-def test_the_tree_of_a_store_is_that_of_the_rfc_with_and_without_stored_roots(tmp_path, first):
+def test_stored_tree_matches_rfc_with_and_without_cached_subtrees(tmp_path, first):
     path, leaves, chance = tmp_path / "store", generate_record_ids(600), Random(first)
     Store(path).close()
     rows = list(enumerate(generate_record_ids(first, seed=1) + leaves))

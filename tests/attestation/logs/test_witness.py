@@ -52,7 +52,7 @@ def proof_against(held, leaves, **changes):
     )
 
 
-def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
+def test_witness_cosigns_only_tree_that_extends_stored_checkpoint():
     for old, size in SIZES:
         held = over(LEAVES[:old]).checkpoint
         for at in range(size + 1):
@@ -66,7 +66,7 @@ def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
         assert not can_cosign(new, AddCheckpointRequest(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
 
 
-def test_the_first_checkpoint_comes_from_the_size_zero_without_a_proof():
+def test_first_checkpoint_must_start_from_size_zero_with_empty_proof():
     new, first = over(LEAVES).checkpoint, AddCheckpointRequest(0, (), b"")
     assert can_cosign(None, first, new)
     assert can_cosign(None, first, Checkpoint(ORIGIN, 0, EMPTY_ROOT))
@@ -85,14 +85,14 @@ def test_a_request_has_at_most_63_hashes():
 
 
 @pytest.mark.slow
-def test_any_changed_leaf_gives_a_proof_that_readers_accept():
+def test_any_changed_leaf_yields_valid_fork_proof():
     for old, size in SIZES:
         held = over(LEAVES[:old])
         for at in range(old):
             assert verify_fork_proof(proof_against(held, forked(size, at)), KNOWN) == held
 
 
-def test_no_proof_is_made_or_accepted_against_one_history():
+def test_no_fork_proof_is_built_or_accepted_for_consistent_log():
     form = proof_against(over(LEAVES), forked(9, 0))
     for old, size in SIZES:
         held, new, right = (
@@ -112,7 +112,7 @@ def test_no_proof_is_made_or_accepted_against_one_history():
             )
 
 
-def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
+def test_fork_proof_requires_same_origin_and_log_key_signatures():
     held, other = over(LEAVES[:5]), forked(9, 2)
     proof = proof_against(held, other)
     assert proof_against(held, other, origin=f"{ORIGIN}/1800000000") is None
@@ -133,7 +133,7 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
 
 
 @pytest.mark.parametrize(("depth", "is_made"), [(62, True), (63, False)])
-def test_no_proof_is_made_that_is_too_long_for_its_readers(depth, is_made):
+def test_does_not_build_fork_proof_too_long_to_parse(depth, is_made):
     """A liar needs only one path of a huge tree. A witness would publish an unreadable proof for each request."""
     size, (root, held_root) = 2 ** (depth - 1) + 1, generate_record_ids(2)
     path = build_consistency_proof(1, size, lambda *_: root)

@@ -76,17 +76,17 @@ def cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
 # Without a satisfied permit
 
 
-def test_a_bundle_without_rules_permits_nothing() -> None:
+def test_empty_policy_refuses() -> None:
     said = evaluate_request("")
     assert said.mode is OutcomeKind.REFUSE
     assert cause("no_authority") in said.causes
 
 
-def test_a_permit_alone_executes() -> None:
+def test_permit_rule_alone_gives_execute() -> None:
     assert evaluate_request(BASE) == Outcome(mode=OutcomeKind.EXECUTE, extent=FULL)
 
 
-def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
+def test_unsatisfied_permit_rule_refuses_with_no_authority() -> None:
     said = evaluate_request('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
     assert (said.mode, cause("no_authority") in said.causes) == (OutcomeKind.REFUSE, True)
 
@@ -101,7 +101,7 @@ def test_a_permit_that_is_not_satisfied_gives_no_authority() -> None:
         forbid (principal, action == Action::"include", resource) when { !resource.named };""",
     ],
 )
-def test_a_satisfied_forbid_is_no_permit(forbid: str) -> None:
+def test_satisfied_forbid_rule_does_not_count_as_permit(forbid: str) -> None:
     """Cedar names no permit beside a satisfied forbid: a restriction alone must not be taken for one."""
     said = evaluate_request(
         f'@id("f") {forbid} @id("c") permit (principal, action == Action::"include", resource);'
@@ -110,7 +110,7 @@ def test_a_satisfied_forbid_is_no_permit(forbid: str) -> None:
     assert cause("no_authority") in said.causes
 
 
-def test_columns_that_nothing_permits_are_left_out() -> None:
+def test_columns_without_permit_rule_are_withheld() -> None:
     said = evaluate_request(
         '@id("m") permit (principal, action == Action::"materialize", resource);'
         '@id("c") permit (principal, action == Action::"include", resource) when { resource.named };'
@@ -120,7 +120,7 @@ def test_columns_that_nothing_permits_are_left_out() -> None:
     assert said.causes == (cause("no_authority", columns="inst,age,note"),)
 
 
-def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
+def test_output_without_columns_needs_no_column_permit() -> None:
     rules = '@id("m") permit (principal, action == Action::"materialize", resource);'
     said = evaluate_request(rules, replace(REQUEST, columns=()))
     assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=build_full_extent(3, 0))
@@ -129,7 +129,7 @@ def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
 # Each mode
 
 
-def test_refuse() -> None:
+def test_refuse_rule_refuses_with_its_cause() -> None:
     said = evaluate_request(
         BASE + '@id("f") @mode("refuse") @reason("wrong") forbid (principal, action, resource);'
     )
@@ -137,7 +137,7 @@ def test_refuse() -> None:
     assert said.causes == (cause("wrong", "f", columns="inst,time,age,note,status"),)
 
 
-def test_defer_names_what_is_needed() -> None:
+def test_defer_rule_reports_its_needs() -> None:
     rule = (
         '@id("f") @mode("defer") @reason("dpo_missing") @needs("tier(at_least=2); approval(class=health/dpo)")'
         'forbid (principal, action == Action::"materialize", resource)'
@@ -163,7 +163,7 @@ LEAVE_OUT = (
 )
 
 
-def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
+def test_column_restriction_withholds_and_lists_columns() -> None:
     said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""))
     assert said.mode is OutcomeKind.RESTRICT
     assert said.extent == columns((1, 1), (3, 4))
@@ -171,13 +171,13 @@ def test_a_restriction_of_columns_leaves_them_out_and_names_them() -> None:
 
 
 @pytest.mark.parametrize(("mode", "more"), [("refuse", ""), ("defer", '@needs("approval(class=x)")')])
-def test_what_is_wrong_with_one_column_bites_the_whole_class(mode: str, more: str) -> None:
+def test_refusing_or_deferring_column_affects_whole_output(mode: str, more: str) -> None:
     said = evaluate_request(BASE + LEAVE_OUT.format(mode, more))
     assert (said.mode, said.extent) == (OutcomeKind(mode), FULL)
     assert said.causes == (cause("quasi", "f", columns="inst,age"),)
 
 
-def test_columns_that_are_all_left_out_refuse() -> None:
+def test_refuses_when_all_columns_are_withheld() -> None:
     said = evaluate_request(
         BASE
         + '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource);'
@@ -186,7 +186,7 @@ def test_columns_that_are_all_left_out_refuse() -> None:
     assert cause("extent_empty") in said.causes
 
 
-def test_a_rule_about_columns_is_silent_where_there_are_none() -> None:
+def test_column_rule_has_no_effect_without_columns() -> None:
     request = replace(REQUEST, columns=())
     assert evaluate_request(BASE + LEAVE_OUT.format("refuse", ""), request).mode is OutcomeKind.EXECUTE
 
@@ -197,14 +197,14 @@ OBLIGE = (
 )
 
 
-def test_a_restriction_of_the_class_obliges() -> None:
+def test_asset_level_restriction_adds_obligation() -> None:
     said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"))
     assert (said.mode, said.extent) == (OutcomeKind.RESTRICT, FULL)
     assert said.obligations == (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     assert said.causes == (cause("small_groups", "f"),)
 
 
-def test_a_column_that_the_rule_names_stays() -> None:
+def test_obligation_keeps_column_specified_in_rule() -> None:
     request = replace(REQUEST, rows_by="")
     said = evaluate_request(BASE + OBLIGE.format("min_group_rows(column=ward,rows=5);other"), request)
     assert said.obligations == (
@@ -213,13 +213,13 @@ def test_a_column_that_the_rule_names_stays() -> None:
     )
 
 
-def test_rows_that_no_column_partitions_are_refused() -> None:
+def test_min_group_rows_without_grouping_column_refuses() -> None:
     said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
     assert (said.mode, said.obligations) == (OutcomeKind.REFUSE, ())
     assert said.causes == (cause("small_groups", "f"), cause("rows_by_missing", "f"))
 
 
-def test_a_rule_that_fires_on_class_and_columns_is_one_cause() -> None:
+def test_rule_matching_asset_and_columns_yields_one_cause() -> None:
     rule = (
         '@id("f") @mode("defer") @reason("r") @needs("tier(at_least=2)") forbid (principal, action, resource)'
         "when { context.tier < 2 };"
@@ -230,7 +230,7 @@ def test_a_rule_that_fires_on_class_and_columns_is_one_cause() -> None:
 # Causes stay small
 
 
-def test_names_of_columns_are_cut_at_whole_names() -> None:
+def test_column_list_in_cause_is_truncated_at_name_boundary() -> None:
     names = [f"column_{number:03}" for number in range(40)]
     request = replace(REQUEST, columns=tuple(ColumnFacts(name, "quasi_identifier") for name in names))
     (said,) = evaluate_request(BASE + LEAVE_OUT.format("defer", '@needs("x")'), request).causes
@@ -239,13 +239,13 @@ def test_names_of_columns_are_cut_at_whole_names() -> None:
     assert len(str(said.parameters["columns"])) == 197
 
 
-def test_a_name_too_long_for_a_cause_is_counted() -> None:
+def test_overlong_column_name_is_counted_instead_of_listed() -> None:
     request = replace(REQUEST, columns=(ColumnFacts("x" * 201, "quasi_identifier"), ColumnFacts("y")))
     said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""), request)
     assert said.causes == (cause("quasi", "f", columns_more=1),)
 
 
-def test_too_many_kinds_of_column_are_refused_unseen() -> None:
+def test_refuses_when_column_groups_exceed_limit() -> None:
     kinds = tuple(ColumnFacts(f"c{n}", f"k{n}") for n in range(COLUMN_GROUPS_MAX + 1))
     assert evaluate_request(BASE, replace(REQUEST, columns=kinds[:-1])).mode is OutcomeKind.EXECUTE
     said = evaluate_request(BASE, replace(REQUEST, columns=kinds))
@@ -280,7 +280,7 @@ def test_too_many_kinds_of_column_are_refused_unseen() -> None:
         ("context.reversible || context.solo", False),
     ],
 )
-def test_rules_see_the_facts(condition: str, *, holds: bool) -> None:
+def test_rules_can_read_request_facts(condition: str, *, holds: bool) -> None:
     rule = (
         '@id("f") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource)'
     )
@@ -289,7 +289,7 @@ def test_rules_see_the_facts(condition: str, *, holds: bool) -> None:
 
 
 @pytest.mark.parametrize("depth", [0, 1, 3])
-def test_rules_see_how_far_authority_was_delegated(depth: int) -> None:
+def test_rules_can_read_delegation_depth(depth: int) -> None:
     request = replace(
         REQUEST, delegators=tuple(f"spiffe://clinic.example/operator/{n}" for n in range(depth))
     )
@@ -315,7 +315,7 @@ def test_rules_see_how_far_authority_was_delegated(depth: int) -> None:
         ({"code": CodeFacts(reviews=("health/steward",))}, 'context.code_reviews.contains("health")'),
     ],
 )
-def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: str) -> None:
+def test_class_implies_its_ancestor_classes(facts: dict[str, Any], condition: str) -> None:
     rule = (
         f'@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource) when {{ {condition} }};'
     )
@@ -338,14 +338,14 @@ def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: st
         ),
     ],
 )
-def test_rules_about_columns_see_the_asset(condition: str, left_out: str) -> None:
+def test_column_rules_can_read_asset_facts(condition: str, left_out: str) -> None:
     rule = '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource)'
     assert evaluate_request(f"{BASE}{rule} when {{ {condition} }};").causes == (
         cause("r", "f", columns=left_out),
     )
 
 
-def test_classes_that_lie_within_each_other_come_to_an_end() -> None:
+def test_ancestor_lookup_terminates_on_cyclic_classes() -> None:
     assert expand_class_ancestors(("a/b",), {"a": "c", "c": "a/b"}) == ["a", "a/b", "c"]
 
 
@@ -366,7 +366,7 @@ def test_classes_that_lie_within_each_other_come_to_an_end() -> None:
         lambda: ColumnFacts("a", named=1),
     ],
 )
-def test_facts_of_another_type_or_beyond_their_bound_are_our_own_fault(build: Any) -> None:
+def test_mistyped_or_out_of_range_facts_raise_local_protocol_error(build: Any) -> None:
     with pytest.raises(LocalProtocolError):
         build()
 
@@ -380,7 +380,7 @@ def permitted(rules: list[str]) -> str:
 
 @pytest.mark.slow
 @given(forbids, st.integers(0, 2**32))
-def test_equal_facts_give_equal_bytes(rules: list[str], seed: int) -> None:
+def test_equal_facts_give_byte_identical_outcomes(rules: list[str], seed: int) -> None:
     first, again = generate_random_request(random.Random(seed)), generate_random_request(random.Random(seed))
     assert encode(evaluate_request(permitted(rules), first)) == encode(
         evaluate_request(permitted(rules), again)
@@ -389,7 +389,7 @@ def test_equal_facts_give_equal_bytes(rules: list[str], seed: int) -> None:
 
 @pytest.mark.slow
 @given(permits, forbids, requests, st.randoms(use_true_random=False))
-def test_the_order_of_rules_does_not_matter(
+def test_outcome_is_independent_of_rule_order(
     some: list[str], rules: list[str], request: PolicyRequest, source: random.Random
 ) -> None:
     lines = join_rules_with_ids(*some, *rules).splitlines()
@@ -401,7 +401,7 @@ def test_the_order_of_rules_does_not_matter(
 
 @pytest.mark.slow
 @given(permits, forbids, requests)
-def test_a_forbid_more_never_raises_the_outcome(
+def test_adding_forbid_rule_never_loosens_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     said = [
@@ -417,7 +417,7 @@ def test_a_forbid_more_never_raises_the_outcome(
 
 @pytest.mark.slow
 @given(permits, forbids, requests)
-def test_a_permit_more_never_lowers_the_outcome(
+def test_adding_permit_rule_never_tightens_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     said = [
@@ -431,7 +431,7 @@ def test_a_permit_more_never_lowers_the_outcome(
 
 @pytest.mark.slow
 @given(permits, forbids, requests)
-def test_a_bundle_is_the_meet_of_its_forbids(
+def test_policy_outcome_equals_combined_outcomes_of_each_forbid_rule(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     lines = join_rules_with_ids(*some, *rules).splitlines()
@@ -452,7 +452,7 @@ FACTS = tuple(sorted(ContextFacts.__dataclass_fields__.keys() - {"code"} | OF_CO
 
 @pytest.mark.slow
 @given(permits, forbids, requests)
-def test_what_the_engine_is_not_told_changes_nothing(
+def test_omitting_unused_facts_does_not_change_result(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     """Our evaluation without what no rule reads, against the engine's own with everything and with the schema."""
@@ -495,7 +495,7 @@ def test_what_the_engine_is_not_told_changes_nothing(
     )
 
 
-def test_the_engine_is_asked_once_for_equal_facts() -> None:
+def test_engine_results_are_cached_for_equal_facts() -> None:
     """Names count only where a rule names one."""
 
     def asked(condition: str) -> int:
@@ -521,7 +521,7 @@ def test_the_engine_is_asked_once_for_equal_facts() -> None:
 
 
 @pytest.mark.slow
-def test_outcomes_are_equal_in_every_process() -> None:
+def test_outcomes_are_identical_across_hash_seeds() -> None:
     program = policy_requests.__file__
     started = [
         subprocess.Popen(
@@ -536,7 +536,7 @@ def test_outcomes_are_equal_in_every_process() -> None:
     assert digests == {hash_random_outcomes()}
 
 
-def test_a_fault_is_no_outcome() -> None:
+def test_rule_error_returns_fault_instead_of_outcome() -> None:
     rules = compile_rules(
         f'{BASE}@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'
         "when { context.weight * 9223372036854775807 > 1 };"
@@ -547,7 +547,7 @@ def test_a_fault_is_no_outcome() -> None:
 
 
 @pytest.mark.slow
-def test_any_request_is_any() -> None:
+def test_random_requests_reach_every_outcome_kind() -> None:
     """The arbitrary requests reach every mode, so that the laws above are about something."""
     source = random.Random(1)
     modes = {

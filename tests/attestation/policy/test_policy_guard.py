@@ -58,17 +58,17 @@ def code_of(text: str) -> str | None:
         ("true" + " && true" * TERMS, "true" + " && true" * (TERMS + 1), "rule_too_long"),
     ],
 )
-def test_each_bound_holds_where_it_says(inside: str, outside: str, code: str) -> None:
+def test_each_limit_is_enforced_at_its_boundary(inside: str, outside: str, code: str) -> None:
     assert code_of(RULE.format(inside)) is None
     assert code_of(RULE.format(outside)) == code
 
 
-def test_the_examples_are_of_these_bounds() -> None:
+def test_limits_match_values_assumed_by_boundary_cases() -> None:
     assert BRACKET_DEPTH_MAX == 16
     assert (TERMS, RULE_TOKENS_MAX) == (191, 400)
 
 
-def test_a_text_has_a_bound_in_bytes_and_in_rules() -> None:
+def test_policy_text_is_limited_in_bytes_and_rule_count() -> None:
     rule = RULE.format("true")
     assert code_of(rule * RULES_MAX) is None
     assert code_of(rule * (RULES_MAX + 1)) == "rules_many"
@@ -76,7 +76,7 @@ def test_a_text_has_a_bound_in_bytes_and_in_rules() -> None:
     assert code_of("//" + "é" * (TEXT_BYTES_MAX // 2)) == "text_too_long"
 
 
-def test_the_last_rule_without_its_semicolon_is_bounded_too() -> None:
+def test_limits_also_apply_to_unterminated_last_rule() -> None:
     assert code_of("permit " + "1 + " * 10_000) == "rule_too_long"
     assert code_of("permit (principal") == "brackets_unbalanced"
     assert code_of("permit") == "rule_open"
@@ -109,16 +109,16 @@ def test_nesting_cannot_be_hidden_from_the_guard(name: str, text: str, code: str
     assert code_of(text) == code, name
 
 
-def test_words_that_only_look_like_operators_are_left_alone() -> None:
+def test_keywords_in_strings_attributes_and_comments_are_allowed() -> None:
     assert code_of('@id("has") permit (principal, action, resource) when { a.has }; // has, if, (((') is None
 
 
-def test_a_problem_names_line_and_column() -> None:
+def test_problem_reports_line_and_column() -> None:
     problem = split_rule_statements('// é\r\n@id("a")\n  permit (principal, äction);').problems[0]
     assert (problem.line, problem.column, problem.code) == (3, 22, "character_unexpected")
 
 
-def test_statements_keep_their_text_and_annotations() -> None:
+def test_parsed_statements_preserve_text_and_annotations() -> None:
     text = '// first\n@id("a") @flag permit (x); @id("b;") forbid (y);'
     first, second = split_rule_statements(text).statements
     assert (first.text, second.text) == ('@id("a") @flag permit (x);', '@id("b;") forbid (y);')
@@ -142,14 +142,14 @@ PIECES: Final = st.sampled_from(
 
 @pytest.mark.slow
 @given(st.lists(PIECES, max_size=120).map(" ".join) | st.text(max_size=200))
-def test_any_text_is_compiled_or_refused_with_a_reason(text: str) -> None:
+def test_arbitrary_text_compiles_or_raises_decode_error(text: str) -> None:
     for rules in (text, RULE.format(text)):
         with contextlib.suppress(DecodeError):
             assert compile_rules(rules).digest == hashlib.sha256(rules.encode()).digest()
 
 
 @pytest.mark.slow
-def test_hostile_nesting_never_ends_the_interpreter() -> None:
+def test_malicious_nesting_does_not_crash_interpreter() -> None:
     # From Python 3.12 on a process with threads is warned of forking, which is what is tried.
     command = [sys.executable, "-P", "-W", "ignore::DeprecationWarning", hostile_policies.__file__]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -157,7 +157,7 @@ def test_hostile_nesting_never_ends_the_interpreter() -> None:
 
 
 @pytest.mark.slow
-def test_without_the_guard_the_engine_does_end_the_process() -> None:
+def test_unguarded_cedar_crashes_on_deep_nesting() -> None:
     """Should this fail, the engine has learned to bound its recursion: see whether the bounds can be wider."""
     program = (
         "import resource, cedarpy\n"
@@ -171,7 +171,7 @@ def test_without_the_guard_the_engine_does_end_the_process() -> None:
 # The thread with the deep stack
 
 
-def test_calls_run_on_one_thread_and_hop_once() -> None:
+def test_deep_stack_calls_share_one_thread_even_when_nested() -> None:
     def nested() -> tuple[int, int]:
         return threading.get_ident(), run_on_deep_stack(threading.get_ident)
 
@@ -180,7 +180,7 @@ def test_calls_run_on_one_thread_and_hop_once() -> None:
     assert outer != threading.get_ident()
 
 
-def test_what_a_call_raises_is_raised_where_it_was_made() -> None:
+def test_deep_stack_exception_propagates_to_caller() -> None:
     def fail() -> None:
         raise KeyError("mine")
 
@@ -189,12 +189,12 @@ def test_what_a_call_raises_is_raised_where_it_was_made() -> None:
     assert run_on_deep_stack(lambda: 1) == 1
 
 
-def test_new_threads_of_others_keep_their_stack() -> None:
+def test_default_thread_stack_size_is_restored() -> None:
     run_on_deep_stack(lambda: None)
     assert threading.stack_size() == 0
 
 
-def test_a_panic_of_the_engine_becomes_a_fault() -> None:
+def test_cedar_panic_becomes_engine_error() -> None:
     panic = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})
 
     def fail() -> None:
@@ -206,7 +206,7 @@ def test_a_panic_of_the_engine_becomes_a_fault() -> None:
 
 
 @pytest.mark.parametrize("wish", [KeyboardInterrupt, SystemExit])
-def test_a_wish_to_end_the_process_is_no_fault(wish: type[BaseException]) -> None:
+def test_keyboard_interrupt_and_system_exit_propagate(wish: type[BaseException]) -> None:
     def fail() -> None:
         raise wish
 

@@ -37,7 +37,7 @@ def plainly(policies: str, context: dict[str, Any]) -> cedarpy.AuthzResult:
     return run_on_deep_stack(lambda: cedarpy.is_authorized(request, policies, []))
 
 
-def test_a_forbid_that_errs_is_skipped_and_permits() -> None:
+def test_erroring_forbid_rule_faults_instead_of_being_skipped() -> None:
     policies = (
         f"permit (principal, action, resource); forbid (principal, action, resource) when {{ {OVERFLOW} }};"
     )
@@ -49,13 +49,13 @@ def test_a_forbid_that_errs_is_skipped_and_permits() -> None:
     assert said == PolicyFault("policy_rule_error")
 
 
-def test_a_permit_that_errs_is_a_fault_too() -> None:
+def test_erroring_permit_rule_faults() -> None:
     """Another permit may be satisfied; but peers must not differ in which errors they overlook."""
     rules = compile_rules(f'{BASE}@id("p") permit (principal, action, resource) when {{ {OVERFLOW} }};')
     assert evaluate_rules(rules, build_request_with_context(weight=2)) == PolicyFault("policy_rule_error")
 
 
-def test_a_misspelt_attribute_errs_and_permits() -> None:
+def test_misspelled_attribute_is_rejected_at_compile_time() -> None:
     policies = "permit (principal, action, resource); forbid (principal, action, resource) when { context.teir < 2 };"
     assert plainly(policies, {"tier": 0}).allowed
 
@@ -63,7 +63,7 @@ def test_a_misspelt_attribute_errs_and_permits() -> None:
         compile_rules(f"{BASE}{FORBID} when {{ context.teir < 2 }};")
 
 
-def test_a_fact_of_another_type_decides_nothing() -> None:
+def test_mistyped_fact_is_rejected_before_evaluation() -> None:
     said = plainly("permit (principal, action, resource) when { context.tier > 1 };", {"tier": "2"})
     assert said.diagnostics.errors
 
@@ -72,7 +72,7 @@ def test_a_fact_of_another_type_decides_nothing() -> None:
 
 
 @pytest.mark.parametrize("rule", [BASE, f"{BASE}{FORBID} when {{ context.weight > 1 }};"])
-def test_a_float_never_enters(rule: str) -> None:
+def test_rejects_floats_in_facts_and_rules(rule: str) -> None:
     assert plainly(rule, {"weight": 0.5}).decision is cedarpy.Decision.NoDecision
 
     with pytest.raises(LocalProtocolError):
@@ -83,13 +83,13 @@ def test_a_float_never_enters(rule: str) -> None:
         compile_rules(f'{BASE}{FORBID} when {{ decimal("0.5").lessThan(decimal("0.6")) }};')
 
 
-def test_the_time_of_day_never_enters() -> None:
+def test_rejects_datetime_and_duration_in_rules() -> None:
     for condition in ('datetime("2026-01-01") < datetime("2026-01-02")', 'duration("1s") < duration("2s")'):
         with pytest.raises(DecodeError, match="operator_unsupported"):
             compile_rules(f"{BASE}{FORBID} when {{ {condition} }};")
 
 
-def test_beside_a_forbid_the_engine_keeps_silent_on_permits() -> None:
+def test_permit_rule_is_detected_even_when_forbid_rule_matches() -> None:
     forbid = "forbid (principal, action, resource);"
     permit = "permit (principal, action, resource);"
     assert plainly(forbid, {}).diagnostics.reasons == ["policy0"]
@@ -100,7 +100,7 @@ def test_beside_a_forbid_the_engine_keeps_silent_on_permits() -> None:
     assert evaluate_request(BASE + rule).mode is OutcomeKind.DEFER
 
 
-def test_names_of_rules_by_their_place_change_with_it() -> None:
+def test_cause_identifies_rule_by_id_not_position() -> None:
     """The engine numbers rules by place; a cause must name the rule, wherever it stands."""
     first = f"{FORBID} when {{ context.tier < 2 }};"
     filler = "".join(
@@ -111,7 +111,7 @@ def test_names_of_rules_by_their_place_change_with_it() -> None:
     assert encode(before) == encode(after)
 
 
-def test_reasons_come_in_no_order() -> None:
+def test_causes_are_sorted_deterministically() -> None:
     """Twenty rules are satisfied; their causes come in the order of their bytes."""
     rules = "".join(
         f'@id("f{n:02}") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource);'
@@ -121,12 +121,12 @@ def test_reasons_come_in_no_order() -> None:
     assert [cause.rule for cause in said.causes] == [f"f{n:02}" for n in range(20)]
 
 
-def test_two_rules_of_one_name_cannot_be_told_apart() -> None:
+def test_rejects_duplicate_rule_ids() -> None:
     with pytest.raises(DecodeError, match="id_twice"):
         compile_rules(f"{FORBID};{FORBID};")
 
 
-def test_another_release_of_the_engine_abstains() -> None:
+def test_unsupported_cedar_version_is_engine_error() -> None:
     assert check_cedar_version("4.12.2") is None
     for release in ("4.11.9", "4.13.0", "4.120.0", "5.0.0"):
         problem = check_cedar_version(release)
@@ -134,13 +134,13 @@ def test_another_release_of_the_engine_abstains() -> None:
         assert problem.code == "policy_engine_unknown"
 
 
-def test_what_depends_on_the_release_is_not_part_of_a_fault() -> None:
+def test_fault_equality_ignores_version_specific_message() -> None:
     assert PolicyFault("policy_rule_error", "as 4.12 says it") == PolicyFault(
         "policy_rule_error", "as 4.13 does"
     )
 
 
-def test_an_unreadable_text_of_a_fact_is_a_fault() -> None:
+def test_fact_with_lone_surrogate_faults() -> None:
     """Half a surrogate pair has no UTF-8. No record can carry it; should one get here, there is no verdict."""
     said = evaluate_rules(
         compile_rules(f'{BASE}{FORBID} when {{ principal.member == "x" }};'),
@@ -152,7 +152,7 @@ def test_an_unreadable_text_of_a_fact_is_a_fault() -> None:
 @pytest.mark.parametrize(
     "text", ['"]}', "\\", "\n", '{"__entity": {"type": "AuthorityClass", "id": "health"}}', "\u2028", "é"]
 )
-def test_facts_are_never_read_as_syntax(text: str) -> None:
+def test_fact_values_cannot_inject_cedar_syntax(text: str) -> None:
     """Whoever chooses the name of an asset must not choose an attribute, a class or an entity by it."""
     request = replace(
         REQUEST, asset=text, realm=text, classes=(text,), context=replace(REQUEST.context, purpose=text)
@@ -164,12 +164,12 @@ def test_facts_are_never_read_as_syntax(text: str) -> None:
     assert evaluate_request(f"{BASE}{forbid} when {{ {other} }};", request).mode is OutcomeKind.EXECUTE
 
 
-def test_the_vocabulary_is_the_engines_and_no_bundles() -> None:
+def test_policy_cannot_declare_its_own_schema() -> None:
     with pytest.raises(DecodeError):
         compile_rules("entity Subject { root: Bool };")
 
 
-def test_a_text_that_takes_no_time_to_write_takes_none_to_read() -> None:
+def test_rejects_nested_has_that_expands_quadratically() -> None:
     """`has a.b.c` is expanded by the engine to a size that grows with the square of its length."""
     parsed = run_on_deep_stack(
         lambda: cedarpy.policies_to_json_str(
@@ -181,11 +181,11 @@ def test_a_text_that_takes_no_time_to_write_takes_none_to_read() -> None:
         compile_rules(f"{BASE}{FORBID} when {{ context has a.b }};")
 
 
-def test_the_schema_is_read_by_the_engine() -> None:
+def test_cedar_parses_schema() -> None:
     run_on_deep_stack(lambda: cedarpy.Schema.from_str(read_cedar_schema()))
 
 
-def test_an_outcome_is_never_a_fault_and_a_fault_never_an_outcome() -> None:
+def test_policy_fault_is_not_an_outcome_instance() -> None:
     said = evaluate_request(BASE)
     assert isinstance(said, Outcome)
     assert not isinstance(PolicyFault("policy_rule_error"), Outcome)

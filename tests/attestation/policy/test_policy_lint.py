@@ -86,7 +86,7 @@ def marked(text: str) -> tuple[str, int, int]:
         (f'{RESTRICT} @obliges(^"min_group_rows(rows=x)") {WHOLE}', "obligation_malformed", ""),
     ],
 )  # fmt: skip
-def test_errors(text: str, code: str, hint: str) -> None:
+def test_error_has_position_and_hint_and_blocks_compilation(text: str, code: str, hint: str) -> None:
     text, line, column = marked(text)
     found = [(each.line, each.column, each.code) for each in lint_rules(text) if each.severity == "error"]
     assert found == [(line, column, code)]
@@ -119,7 +119,7 @@ def test_errors(text: str, code: str, hint: str) -> None:
         (f'{DEFER} @needs(^"approval(class=dpo)")\n{UNAPPROVED}', "name_unpublished", ""),
     ],
 )  # fmt: skip
-def test_warnings(text: str, code: str, hint: str) -> None:
+def test_warning_has_position_and_hint_and_allows_compilation(text: str, code: str, hint: str) -> None:
     text, line, column = marked(text)
     names = PolicyNames(
         authority_classes=frozenset({"health/dpo"}),
@@ -151,7 +151,7 @@ def test_warnings(text: str, code: str, hint: str) -> None:
         "when { true } unless { context.columns <= 10000 }",
     ],
 )
-def test_a_rule_that_can_never_be_satisfied(condition: str) -> None:
+def test_warns_about_unsatisfiable_rule(condition: str) -> None:
     assert "never_satisfied" in [each.code for each in lint_rules(f"{BASE}{FORBID} {condition};")]
 
 
@@ -167,11 +167,11 @@ def test_a_rule_that_can_never_be_satisfied(condition: str) -> None:
         "when { context.tier == context.input_tier_min }",
     ],
 )
-def test_a_rule_that_can_be_satisfied_is_left_alone(condition: str) -> None:
+def test_satisfiable_rule_has_no_warning(condition: str) -> None:
     assert lint_rules(f"{BASE}{FORBID} {condition};") == ()
 
 
-def test_a_class_without_members_stands_for_those_within_it() -> None:
+def test_parent_of_published_class_is_recognized() -> None:
     names = PolicyNames(
         authority_classes=frozenset({"health/dpo"}), data_classes=frozenset({"health/released"})
     )
@@ -179,7 +179,7 @@ def test_a_class_without_members_stands_for_those_within_it() -> None:
     assert lint_rules(f"{BASE}{FORBID} {conditions};", names) == ()
 
 
-def test_columns_without_a_class_may_be_spoken_of() -> None:
+def test_rule_may_match_unclassified_columns() -> None:
     rule = f'{BASE}{ON_COLUMNS} when {{ resource.column_class == "" }};'
     assert lint_rules(rule, PolicyNames(column_classes=frozenset({"quasi_identifier"}))) == ()
 
@@ -193,19 +193,19 @@ def test_columns_without_a_class_may_be_spoken_of() -> None:
         (BASE, []),
     ],
 )
-def test_what_nothing_permits(text: str, codes: list[str]) -> None:
+def test_warns_about_actions_without_permit_rule(text: str, codes: list[str]) -> None:
     assert [each.code for each in lint_rules(text)] == codes
 
 
-def test_every_rule_is_looked_at() -> None:
+def test_lint_continues_after_invalid_rule() -> None:
     text = "permitt (principal, action, resource);\n" + BASE + '@id("c") permit (principal, action);\n'
     assert [(each.line, each.code) for each in lint_rules(text)] == [(1, "effect_unknown"), (3, "syntax")]
 
 
-def test_the_list_ends() -> None:
+def test_problem_count_is_capped() -> None:
     assert len(lint_rules("permit (principal, action, resource);\n" * 200)) == PROBLEMS_MAX
 
 
-def test_a_problem_reads_as_one_line() -> None:
+def test_problem_formats_as_single_line() -> None:
     (problem,) = lint_rules(f"{BASE}{FORBID} when {{ context.teir < 1 }};")
     assert str(problem) == "3:78: attribute_unknown: context has no attribute `teir` (tier?)"

@@ -51,7 +51,7 @@ def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
         ("*/a", "", ""),
     ],
 )
-def test_a_pattern_that_matches_no_asset_of_a_member(pattern: str, known: str, unknown: str) -> None:
+def test_warns_about_pattern_matching_no_member_asset(pattern: str, known: str, unknown: str) -> None:
     written = policy(f"{pattern} health")
     assert told(written, *MEMBERS) == ([(0, "pattern_unmatched", known)] if known else [])
     assert told(written) == ([(0, "pattern_unmatched", unknown)] if unknown else [])
@@ -77,12 +77,12 @@ def test_a_pattern_that_matches_no_asset_of_a_member(pattern: str, known: str, u
         ((f"{NORTH}/** north", "*/patients health"), []),
     ],
 )
-def test_a_pattern_behind_a_wider_one(entries: tuple[str, ...], behind: list[int]) -> None:
+def test_warns_about_pattern_shadowed_by_earlier_entry(entries: tuple[str, ...], behind: list[int]) -> None:
     found = told(policy(*entries), *MEMBERS)
     assert [(index, code) for index, code, _ in found] == [(index, "pattern_behind") for index in behind]
 
 
-def test_an_entry_that_a_newcomer_would_come_to_is_not_said_to_apply_never() -> None:
+def test_shadowing_message_distinguishes_entry_reachable_by_future_members() -> None:
     for entries, message in (
         (
             ("*/** data", "*/patients health"),
@@ -117,7 +117,7 @@ ASSETS = [
 
 @pytest.mark.slow
 @given(st.lists(PATTERNS, min_size=1, max_size=5))
-def test_an_entry_is_named_exactly_where_no_asset_comes_to_it(patterns: list[str]) -> None:
+def test_entry_is_reported_exactly_when_no_asset_reaches_it(patterns: list[str]) -> None:
     """Law: with every entry saying something else, the named ones are those that hold for no asset."""
     written = policy(*(f"{pattern} class{index}" for index, pattern in enumerate(patterns)))
     reached = {
@@ -129,7 +129,7 @@ def test_an_entry_is_named_exactly_where_no_asset_comes_to_it(patterns: list[str
     ]
 
 
-def test_columns_that_no_asset_has() -> None:
+def test_warns_about_unknown_columns_in_purpose() -> None:
     classed = "*/released data time=plain sex=plain"
     assert told(policy(classed, purpose=("time", "sx", "income")), *MEMBERS) == [
         (0, "unknown_column", "did you mean sex?"),
@@ -144,7 +144,7 @@ def test_columns_that_no_asset_has() -> None:
     assert lint_classification(policy(classed, purpose=("income",)), MEMBERS, [other]) == []
 
 
-def test_columns_that_are_classed_in_vain() -> None:
+def test_warns_about_conflicting_or_wildcard_column_entries() -> None:
     assert told(policy("*/a data id=plain id=identifying")) == [
         (0, "column_twice", "remove one of the two entries")
     ]
@@ -175,7 +175,7 @@ when { ["personal", "pii"].contains(resource.column_class) && principal.kind == 
         ),
     ],
 )
-def test_a_class_of_columns_that_is_misspelt(given: str, meant: str) -> None:
+def test_suggests_fix_for_misspelled_column_class(given: str, meant: str) -> None:
     others = "a=plain b=plain c=quasi_identifier d=quasi_identifier e=level_1 f=region_a g=region_a"
     written = policy(f"*/a outgoing {others}", f"*/b outgoing name={given}")
     doubts = lint_classification(msgspec.structs.replace(written, rules=RULES))
@@ -195,7 +195,7 @@ def test_a_class_of_columns_that_is_misspelt(given: str, meant: str) -> None:
         ("outgoing/research", ""),
     ],
 )
-def test_a_class_of_data_that_is_misspelt(given: str, meant: str) -> None:
+def test_suggests_fix_for_misspelled_data_class(given: str, meant: str) -> None:
     written = policy("*/a internal", "*/b internal", "*/c outgoing/partners", f"*/d {given}")
     found = told(msgspec.structs.replace(written, rules=RULES))
     assert found == ([(3, "unknown_class", f"did you mean {meant}?")] if meant else [])

@@ -82,7 +82,7 @@ def told(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]
         (f'{HEAD}when {{ context.purpose like ^"care" }};', "like_without_wildcard", '== "care" or like "care*"'),
     ],
 )  # fmt: skip
-def test_words_that_nobody_has(text: str, code: str, hint: str, names: PolicyNames) -> None:
+def test_warns_about_unknown_names(text: str, code: str, hint: str, names: PolicyNames) -> None:
     text, line, column = marked(text)
     found = [each for each in told(text, names) if each[2] != NEVER]
     assert [each[:3] for each in found] == [(line, column, code)]
@@ -100,14 +100,14 @@ def test_words_that_nobody_has(text: str, code: str, hint: str, names: PolicyNam
         (f'{HEAD}when {{ context.approvals.containsAny([^"Agent"]) }};', "agent?"),
     ],
 )
-def test_words_that_nobody_can_have(text: str, hint: str, names: PolicyNames) -> None:
+def test_warns_about_comparison_with_impossible_value(text: str, hint: str, names: PolicyNames) -> None:
     text, line, column = marked(text)
     found = [each for each in told(text, names) if each[2] != NEVER]
     assert [each[:3] for each in found] == [(line, column, "comparison_constant")]
     assert found[0][3].startswith(hint)
 
 
-def test_a_whole_id_is_asked_for_where_nothing_is_known() -> None:
+def test_suggests_full_asset_id_when_no_assets_are_known() -> None:
     for text in (
         f'{HEAD}when {{ resource.name == "released" }};',
         WRITE.format(' == Asset::"released"') + ";",
@@ -129,7 +129,7 @@ def test_a_whole_id_is_asked_for_where_nothing_is_known() -> None:
         (f"{HEAD}when {{ !(principal == principal) }};", "comparison_constant"),
     ],
 )
-def test_conditions_that_are_the_same_for_every_request(text: str, code: str) -> None:
+def test_warns_about_always_false_condition(text: str, code: str) -> None:
     text, line, column = marked(text) if "^" in text else (text, 0, 0)
     found = told(text, None)
     assert {each[2] for each in found} == {code, NEVER}
@@ -144,7 +144,7 @@ def test_conditions_that_are_the_same_for_every_request(text: str, code: str) ->
         "when { principal.member == resource.writer }",
     ],
 )
-def test_a_condition_that_always_holds_is_told_of_a_rule_that_fires(condition: str) -> None:
+def test_warns_about_always_true_condition(condition: str) -> None:
     assert {each[2] for each in told(f"{HEAD}{condition};", None)} == {"comparison_constant"}
 
 
@@ -173,12 +173,12 @@ def test_a_condition_that_always_holds_is_told_of_a_rule_that_fires(condition: s
         "when { context.columns + context.items > 0 && !(context.columns + context.items > 0) }",
     ],
 )
-def test_contradictions(condition: str) -> None:
+def test_contradictory_condition_is_reported_as_never_satisfied(condition: str) -> None:
     found = told(f"{HEAD}{condition};", None)
     assert (2, 1) in [each[:2] for each in found if each[2] == NEVER]
 
 
-def test_what_is_too_long_to_walk_counts_as_possible(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_is_assumed_satisfiable_beyond_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     rule = f"{HEAD}when {{ context.ticket && !context.ticket }};"
     monkeypatch.setattr("comity.attestation.policy.satisfiability.STEPS_MAX", 2)
     assert told(rule, None) == []
@@ -186,7 +186,7 @@ def test_what_is_too_long_to_walk_counts_as_possible(monkeypatch: pytest.MonkeyP
     assert [each[2] for each in told(rule, None)] == [NEVER]
 
 
-def test_a_scope_contradicts_a_condition() -> None:
+def test_detects_contradiction_between_scope_and_condition() -> None:
     text = WRITE.format(' in DataClass::"a/b"') + 'unless { resource in DataClass::"a" };'
     assert [each[2] for each in told(text, None)] == [NEVER]
 
@@ -212,7 +212,7 @@ def test_a_scope_contradicts_a_condition() -> None:
         "when { resource is Asset }",
     ],
 )
-def test_what_can_be_meant_is_left_alone(condition: str) -> None:
+def test_plausible_condition_has_no_warning(condition: str) -> None:
     assert told(f"{HEAD}{condition};", None) == []
 
 
@@ -239,7 +239,7 @@ def test_what_can_be_meant_is_left_alone(condition: str) -> None:
         ),
     ],
 )
-def test_a_rule_that_the_classification_never_lets_fire(
+def test_warns_about_rule_unsatisfiable_under_current_classification(
     text: str, *, satisfiable: bool, names: PolicyNames
 ) -> None:
     rule = f'@id("x") @mode("refuse") @reason("r")\nforbid (principal, action == Action::"{text};'
@@ -253,7 +253,7 @@ def test_a_rule_that_the_classification_never_lets_fire(
     assert lint_rules(f"{rule}\n{BASE}") == ()
 
 
-def test_the_first_rule_that_matches_an_asset_classes_it() -> None:
+def test_lint_classifies_asset_by_first_matching_entry() -> None:
     names = columns_policy(AssetRule("*/raw", "pooled"), AssetRule("*/**", "released"))
     text = HEAD + f'when {{ resource.name == "{NORTH}/{{}}" && resource in DataClass::"released" }};\n{BASE}'
     assert [each.code for each in lint_rules(text.replace("{}", "raw"), names)] == [NEVER]
@@ -312,7 +312,7 @@ NEEDLESS = (
         (BASE, (BARE,), ""),
     ],
 )
-def test_column_rules_that_an_output_without_declared_columns_escapes(
+def test_warns_when_undeclared_columns_bypass_column_rules(
     rules: str, assets: Sequence[AssetRule], escapes: str
 ) -> None:
     found = [each for each in lint_rules(rules, columns_policy(*assets)) if each.code == "columns_optional"]
@@ -339,15 +339,15 @@ EXAMPLES = examples_of_the_pages()
 
 
 @pytest.mark.parametrize("example", sorted(EXAMPLES))
-def test_nothing_is_wrong_with_the_examples_of_the_pages(example: str) -> None:
+def test_documentation_examples_pass_lint(example: str) -> None:
     assert lint_rules(EXAMPLES[example]) == ()
 
 
-def test_there_are_examples_on_the_pages() -> None:
+def test_documentation_examples_are_discovered() -> None:
     assert {name.partition("-")[0] for name in EXAMPLES} >= {"policy", "governance"}
 
 
-def test_nothing_is_wrong_with_the_templates(tmp_path: Path) -> None:
+def test_policy_templates_pass_lint(tmp_path: Path) -> None:
     for name, text in (
         ("taxonomy.toml", TAXONOMY_TEMPLATE),
         ("policy.toml", POLICY_TEMPLATE),
@@ -358,7 +358,7 @@ def test_nothing_is_wrong_with_the_templates(tmp_path: Path) -> None:
     assert site_problems(tmp_path) == ()
 
 
-def test_nothing_is_wrong_with_the_policy_of_the_demo() -> None:
+def test_demo_policy_passes_lint() -> None:
     assert site_problems(ROOT / "scripts" / "demo_main" / "site") == ()
 
 
@@ -367,20 +367,20 @@ def site_problems(site: Path) -> tuple[object, ...]:
     return lint_rules(policy.rules, PolicyNames.from_policy(policy, read_taxonomy(site / "taxonomy.toml")))
 
 
-def test_nothing_is_wrong_with_the_rules_of_the_tests(names: PolicyNames) -> None:
+def test_shared_test_rules_pass_lint(names: PolicyNames) -> None:
     assert lint_rules(RULES) == ()
     assert lint_rules(RULES, PolicyNames.from_policy(build_policy_body(), build_taxonomy_body())) == ()
     assert lint_rules(RULES, names) == ()
 
 
-def test_what_other_policies_of_the_epoch_publish_is_known() -> None:
+def test_recognizes_names_from_other_policies_in_epoch() -> None:
     rule = HEAD + 'when { context.input_classes.contains("imaging") };\n' + BASE
     other = build_policy_body(assets=(AssetRule("*/scans", "imaging"),))
     assert [each.code for each in lint_rules(rule, PolicyNames.from_policy(build_policy_body()))] == [UNKNOWN]
     assert lint_rules(rule, PolicyNames.from_policy(build_policy_body(), others=(other,))) == ()
 
 
-def test_a_pattern_that_no_classed_asset_matches() -> None:
+def test_warns_about_like_pattern_matching_no_classified_asset() -> None:
     text, line, column = marked(f'{HEAD}when {{ resource.name like ^"*/Released" }};\n{BASE}')
     (found,) = lint_rules(text, columns_policy(LISTED, BARE))
     assert (found.line, found.column, found.code, found.hint) == (line, column, UNKNOWN, "*/released?")
@@ -388,7 +388,7 @@ def test_a_pattern_that_no_classed_asset_matches() -> None:
 
 
 @pytest.mark.parametrize(("tier", "said"), [(3, {}), (4, {"warnings": 2, "errors": 0})])
-def test_warnings_fail_the_command_only_where_it_is_strict(
+def test_warnings_fail_lint_command_only_in_strict_mode(
     tmp_path: Path, tier: int, said: dict[str, int]
 ) -> None:
     rules = tmp_path / "policy.cedar"
@@ -398,7 +398,7 @@ def test_warnings_fail_the_command_only_where_it_is_strict(
     assert run_comity("policy", "lint", rules, "--strict", "--json", status=int(bool(said))).json == relaxed
 
 
-def test_the_command_knows_the_classification(tmp_path: Path) -> None:
+def test_lint_command_checks_rules_against_classification(tmp_path: Path) -> None:
     for name, text in (("policy.toml", POLICY_TEMPLATE), ("policy.cedar", RULES_TEMPLATE)):
         (tmp_path / name).write_text(text, encoding="utf-8")
     run_comity("policy", "lint", tmp_path / "policy.toml", "--strict")
@@ -410,6 +410,6 @@ def test_the_command_knows_the_classification(tmp_path: Path) -> None:
     assert [(p["code"], p["hint"]) for p in problems] == [(UNKNOWN, "clinic.example/released?")]
 
 
-def test_a_condition_may_name_an_action(names: PolicyNames) -> None:
+def test_condition_may_reference_action(names: PolicyNames) -> None:
     rule = '@id("x") permit (principal, action, resource) when { action == Action::"include" };'
     assert told(rule, names) == []

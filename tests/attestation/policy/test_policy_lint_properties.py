@@ -158,7 +158,7 @@ def classed(request: PolicyRequest) -> PolicyRequest:
 
 
 @given(st.data())
-def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.DataObject) -> None:
+def test_rule_satisfied_in_engine_is_never_reported_unsatisfiable(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     kind, condition = data.draw(st.sampled_from(("when", "unless"))), data.draw(conditions(action))
     rule = (
@@ -251,13 +251,13 @@ PIECES = (
     )
 )
 @settings(max_examples=250, deadline=None)
-def test_no_text_makes_the_lint_raise(text: str) -> None:
+def test_lint_never_raises_on_arbitrary_text(text: str) -> None:
     assert lint_rules(text) == lint_rules(text)
     lint_rules(text, NAMES)
 
 
 @given(st.data())
-def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
+def test_valid_rules_produce_at_most_warnings(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     rules = [
         f'permit (principal, action == Action::"{action}", resource) when {{ {condition} }};'
@@ -269,7 +269,7 @@ def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
         )
 
 
-def test_the_deepest_and_longest_rules_are_walked() -> None:
+def test_lint_handles_deepest_and_longest_rules() -> None:
     shapes = (
         "(" * 14 + "context.ticket" + ")" * 14,
         "!!!!(" * 12 + "context.ticket" + ")" * 12,
@@ -289,7 +289,7 @@ def test_the_deepest_and_longest_rules_are_walked() -> None:
         lint_rules(text, NAMES)
 
 
-def test_every_literal_and_attribute_has_its_place() -> None:
+def test_every_literal_and_attribute_maps_to_its_source_token() -> None:
     texts = [
         *(f'@id("x") {each}' for each in (*FORBIDS, *PERMITS)),
         (
@@ -312,7 +312,7 @@ def test_every_literal_and_attribute_has_its_place() -> None:
 
 
 @given(st.text("ab*", max_size=8), st.text("ab*", max_size=8), st.text("ab", max_size=6))
-def test_patterns_that_one_text_matches_meet(one: str, other: str, text: str) -> None:
+def test_patterns_matching_same_string_overlap(one: str, other: str, text: str) -> None:
     literal = tuple(text)
     assert globs_overlap(parse_glob(one), parse_glob(other)) == globs_overlap(
         parse_glob(other), parse_glob(one)

@@ -71,7 +71,7 @@ def found(text: str, known: PolicyNames) -> dict[str, str]:
         ("", "", False),
     ],
 )
-def test_a_column_looks_like_a_count_by_its_name_or_its_type(
+def test_count_column_is_detected_by_name_or_type(
     column: str,
     declared: str,
     counts: bool,  # noqa: FBT001
@@ -79,7 +79,7 @@ def test_a_column_looks_like_a_count_by_its_name_or_its_type(
     assert looks_like_count(column, declared) is counts
 
 
-def test_groups_of_rows_in_a_table_of_counts_are_doubted() -> None:
+def test_warns_about_min_group_rows_on_table_of_counts() -> None:
     monthly = names(AssetRule("*/monthly", "counts", columns=MONTHLY, rows_by="month"))
     rows = obliging("min_group_rows(rows=10)")
     (doubt,) = found(rows, monthly).items()
@@ -98,7 +98,7 @@ def test_groups_of_rows_in_a_table_of_counts_are_doubted() -> None:
         ("k", "plain", "; without_listed(column=k, list=gone)"),
     ],
 )
-def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: str, more: str) -> None:
+def test_warns_when_min_group_rows_does_not_count_distinct_people(column: str, given: str, more: str) -> None:
     columns = (ColumnClass(column, given), ColumnClass("visit_id", "plain"), ColumnClass("ward", "plain"))
     visits = names(
         AssetRule("*/visits", "counts", columns=columns, rows_by="ward"), AssetRule("*/gone", "list")
@@ -119,7 +119,7 @@ def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: st
 @pytest.mark.parametrize(
     "term", ["min_group_rows(columns=ward|sex, rows=5)", "fixed(columns=sex, text=a_x0020_b)"]
 )
-def test_several_columns_and_any_text_need_the_fifth_edition(term: str) -> None:
+def test_multiple_columns_and_text_parameter_require_fifth_edition(term: str) -> None:
     known = names(AssetRule("*/t", "counts", (ColumnClass("sex", "plain"), ColumnClass("ward", "plain"))))
     assert found(obliging(term), known) == {}
     assert list(found(obliging(term.replace("sex", "age")), known)) == ["unknown_column"]
@@ -130,7 +130,7 @@ def test_several_columns_and_any_text_need_the_fifth_edition(term: str) -> None:
         require_supported_rules(BASE + obliging(term), Edition.FOURTH, "policy")
 
 
-def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() -> None:
+def test_within_days_is_validated_and_requires_fourth_edition() -> None:
     known, listed = names(), "only_listed(column=k, list=gone, within_days={})"
     assert "obligation_malformed" not in found(obliging(listed.format(0)), known)
     for wrong in (*map(listed.format, (-1, 3_651, "30d")), "fixed(columns=k, within_days=3)"):
@@ -139,7 +139,7 @@ def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() 
         require_supported_rules(BASE + obliging(listed.format(30)), Edition.THIRD, "policy")
 
 
-def test_each_count_of_a_wide_table_has_to_be_compared() -> None:
+def test_warns_about_count_column_without_min_count() -> None:
     wide = names(
         AssetRule(
             "*/wide", "counts", columns=tuple(ColumnClass(n, "plain") for n in ("month", "men", "women"))
@@ -153,7 +153,7 @@ def test_each_count_of_a_wide_table_has_to_be_compared() -> None:
     assert found(men + women, wide) == {}
 
 
-def test_a_rule_names_columns_in_any_script_by_an_escape() -> None:
+def test_special_characters_in_column_names_require_escapes() -> None:
     """A value of a term has visible ASCII only, and digits alone would be a number."""
     for column, spelled in (("Fälle", "F_x00E4_lle"), ("2024 (neu)", "2024_x0020__x0028_neu_x0029_")):
         known = names(AssetRule("*/a", "counts", columns=(ColumnClass(column, "count"),), rows_by=column))
@@ -166,7 +166,7 @@ def test_a_rule_names_columns_in_any_script_by_an_escape() -> None:
     assert year.hint == "min_count(column=_x0032_024, least=5)"
 
 
-def test_a_rule_that_refuses_all_that_it_is_for_is_named() -> None:
+def test_warns_when_min_group_rows_has_no_grouping_column() -> None:
     rows = obliging("min_group_rows(rows=10)")
     (doubt,) = found(rows, names(AssetRule("*/visits", "counts"))).items()
     assert doubt == (
@@ -178,7 +178,7 @@ def test_a_rule_that_refuses_all_that_it_is_for_is_named() -> None:
     assert found(obliging("min_group_rows(column=inst, rows=10)"), names(AssetRule("*/v", "counts"))) == {}
 
 
-def test_an_obligation_on_a_column_that_is_not_there_is_named() -> None:
+def test_warns_about_obligation_on_unknown_column() -> None:
     monthly = names(AssetRule("*/monthly", "counts", columns=MONTHLY))
     assert list(found(obliging("min_count(column=persons, least=5)"), monthly)) == ["unknown_column"]
 
@@ -205,7 +205,7 @@ QUASI = 'when { resource.column_class == "quasi" }'
         (['when { context.purpose == "study" }'], None),
     ],
 )
-def test_rules_that_leave_no_column_of_an_asset_are_named(conditions: list[str], said: str | None) -> None:
+def test_warns_when_rules_withhold_every_column(conditions: list[str], said: str | None) -> None:
     columns = (ColumnClass("patient", "name"), ColumnClass("age", "quasi"))
     rules = "".join(WITHHOLD % (f"r{i}", condition) for i, condition in enumerate(conditions))
     doubt = found(rules, names(AssetRule("*/v", "health", columns=columns))).get("nothing_left")
@@ -235,14 +235,14 @@ DEFER = '@mode("defer") @reason("r")'
         ),
     ],
 )
-def test_a_rule_that_lets_nothing_pass_is_named(rule: str, code: str) -> None:
+def test_warns_about_rule_that_blocks_every_step(rule: str, code: str) -> None:
     known = names(AssetRule("*/v", "counts"))
     assert code in found(f'@id("a") {rule}', known)
     passing = rule.replace(";", ' unless { context.approvals.contains("dpo") || context.tier >= 1 };')
     assert code not in found(f'@id("a") {passing}', known)
 
 
-def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
+def test_warns_about_needed_approval_that_rule_does_not_check() -> None:
     classes = (
         AuthorityClass("dpo", 1, within="office"),
         AuthorityClass("clerk", 1),
@@ -265,7 +265,7 @@ def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
     assert found(rule % ("clerk", f"{reads} || !context.approvals.isEmpty()"), known) == {}
 
 
-def test_obligations_are_listed_with_the_column_that_is_counted() -> None:
+def test_listed_obligation_includes_grouping_column() -> None:
     known = names(AssetRule("*/v", "counts", rows_by="inst"), AssetRule("*/w", "other", rows_by="x"))
     text = BASE + obliging("min_group_rows(rows=5)")
     (listed,) = list_rule_obligations(text, known)

@@ -27,7 +27,7 @@ forbid (principal, action in [Action::"include"], resource) when { !resource.nam
 """
 
 
-def test_rules_compile() -> None:
+def test_compiles_rule_effects_actions_and_attributes() -> None:
     compiled = compile_rules(RULES)
     base, dpo, small, quasi = compiled.rules
     assert compiled.digest == hashlib.sha256(RULES.encode()).digest()
@@ -43,24 +43,24 @@ def test_rules_compile() -> None:
     assert compiled.attributes == {"named"}
 
 
-def test_each_action_has_the_rules_of_its_scope() -> None:
+def test_rules_are_grouped_by_action_scope() -> None:
     compiled = compile_rules(RULES)
     assert [rule.id for rule in compiled.materialize.rules] == ["base", "dpo", "small"]
     assert [rule.id for rule in compiled.include.rules] == ["base", "quasi"]
 
 
-def test_what_needs_no_evaluation_is_not_evaluated() -> None:
+def test_action_without_conditional_rules_skips_cedar() -> None:
     compiled = compile_rules(RULES.partition('@id("quasi")')[0])
     assert compiled.include.policies is None
     assert compiled.materialize.policies is not None
     assert compile_rules("").materialize.policies is None
 
 
-def test_the_same_text_is_compiled_once() -> None:
+def test_compiled_rules_are_cached() -> None:
     assert compile_rules(RULES) is compile_rules(RULES)
 
 
-def test_all_problems_are_told_up_to_a_bound() -> None:
+def test_compile_error_lists_problems_up_to_limit() -> None:
     with pytest.raises(DecodeError) as caught:
         compile_rules("permit (principal, action, resource);\n" * (REPORTED_MAX + 3))
     said = str(caught.value)
@@ -69,7 +69,7 @@ def test_all_problems_are_told_up_to_a_bound() -> None:
     assert said.endswith("; and 3 more")
 
 
-def test_an_effect_in_a_string_or_comment_stays_what_it_is() -> None:
+def test_effect_keyword_in_string_or_comment_is_not_rewritten() -> None:
     rule = (
         '@id("a") @reason("forbid_it") @mode("refuse") // forbid\n'
         'forbid (principal, action, resource) when { context.purpose == "forbid" };'
@@ -82,7 +82,7 @@ def test_an_effect_in_a_string_or_comment_stays_what_it_is() -> None:
 # Vocabulary
 
 
-def test_hints_know_the_attributes_of_the_schema() -> None:
+def test_hint_attributes_match_schema() -> None:
     text = re.sub(r"//.*", "", read_cedar_schema())
     declared = {
         name: tuple(sorted(re.findall(r"(\w+):", body)))
@@ -93,7 +93,7 @@ def test_hints_know_the_attributes_of_the_schema() -> None:
     assert {*re.findall(r"entity (\w+)", text), "Action"} == set(ENTITY_TYPES)
 
 
-def test_no_two_things_have_attributes_of_one_name() -> None:
+def test_attribute_names_are_unique_across_entity_types() -> None:
     names = [name for attributes in ATTRIBUTES.values() for name in attributes]
     assert len(names) == len(set(names))
 
@@ -112,7 +112,7 @@ def test_no_two_things_have_attributes_of_one_name() -> None:
         "-1 < -(-context.items)",
     ],
 )  # fmt: skip
-def test_the_language_of_rules(condition: str) -> None:
+def test_supported_conditions_compile(condition: str) -> None:
     rule = f'permit (principal, action == Action::"materialize", resource) when {{ {condition} }};'
     compile_rules(f'@id("a") {rule}')
 
@@ -134,7 +134,7 @@ def test_the_language_of_rules(condition: str) -> None:
         (f"a(n={INT_MAX},m={INT_MIN})", (("a", {"n": INT_MAX, "m": INT_MIN}),)),
     ],
 )
-def test_terms(text: str, terms: object) -> None:
+def test_parses_needs_and_obligations_annotation_syntax(text: str, terms: object) -> None:
     assert parse_terms(text) == terms
 
 
@@ -171,12 +171,12 @@ def test_terms(text: str, terms: object) -> None:
         "a(" + ",".join(f"p{n}=1" for n in range(TERMS_MAX + 1)) + ")",
     ],
 )
-def test_what_is_no_term(text: str) -> None:
+def test_rejects_malformed_needs_and_obligations_syntax(text: str) -> None:
     with pytest.raises(DecodeError):
         parse_terms(text)
 
 
-def test_values_of_annotations_are_unescaped_before_they_are_read() -> None:
+def test_annotation_values_are_unescaped() -> None:
     (rule, _) = compile_rules(
         '@id("\\u{61}") @mode("refuse") @reason("r\\u{5f}1") forbid (principal, action, resource);' + BASE
     ).rules

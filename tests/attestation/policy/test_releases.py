@@ -14,7 +14,7 @@ def state(*classes: str) -> GovernanceState:
     return GovernanceState(0, "production", (NORTH,), "care", 0, data_classes=classes)
 
 
-def test_every_policy_with_releases_has_to_release_every_class() -> None:
+def test_every_policy_with_releases_must_release_every_class() -> None:
     nothing = build_policy_body()
     health = msgspec.structs.replace(
         nothing,

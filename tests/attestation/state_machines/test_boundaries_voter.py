@@ -82,22 +82,22 @@ def door() -> Door:
         (START - VOTE_REQUEST_AHEAD_S - 1, "clock"),
     ],
 )
-def test_t_lies_around_the_voters_clock_to_the_second(door: Door, now: int, said: str) -> None:
+def test_request_time_must_be_within_clock_tolerance(door: Door, now: int, said: str) -> None:
     assert door.answer(door.ask(), now) == said
 
 
-def test_a_decline_says_how_far_t_is_from_the_clock(door: Door) -> None:
+def test_decline_reports_clock_skew(door: Door) -> None:
     decline = door.decline(door.ask(), START + 40)
     assert decline.detail == "the request time differs from this node's clock by -40 s"
 
 
 @pytest.mark.parametrize(("after", "said"), [(START_MARGIN_S, "starting"), (START_MARGIN_S + 1, "vote")])
-def test_no_vote_on_a_t_from_before_the_process_began(door: Door, after: int, said: str) -> None:
+def test_declines_request_time_within_startup_margin(door: Door, after: int, said: str) -> None:
     door.south.voter = Voter(door.south.node, door.south.holdings, START - after)
     assert door.answer(door.ask()) == said
 
 
-def test_one_round_has_one_ask_and_one_answer(door: Door) -> None:
+def test_each_round_allows_one_vote_request_and_one_vote(door: Door) -> None:
     ask = door.ask()
     assert door.answer(ask) == "vote"
     (first,) = [e for e in door.effects(ask) if isinstance(e, SendVote)]
@@ -107,7 +107,7 @@ def test_one_round_has_one_ask_and_one_answer(door: Door) -> None:
     assert door.answer(door.ask(START + 1)) == "vote"
 
 
-def test_what_is_new_is_stored_before_the_vote(door: Door) -> None:
+def test_new_records_are_stored_before_voting(door: Door) -> None:
     ask = door.ask()
     effects = door.effects(ask)
     assert isinstance(effects[0], StoreRecords)
@@ -115,11 +115,11 @@ def test_what_is_new_is_stored_before_the_vote(door: Door) -> None:
     assert not any(isinstance(effect, StoreRecords) for effect in door.effects(ask))
 
 
-def test_what_is_no_ask_is_unreadable(door: Door) -> None:
+def test_declines_other_record_kind_as_vote_request(door: Door) -> None:
     assert door.answer(door.intent) == "ask_unreadable"
 
 
-def test_an_ask_under_a_key_that_nobody_vouches_for_yet_names_who_could(door: Door) -> None:
+def test_decline_for_unknown_key_lists_missing_certificate(door: Door) -> None:
     certificate = door.north.certify("n2")
     ask = door.ask(author=door.north.build_node_identity("n2", certificate))
     decline = door.decline(ask)
@@ -128,14 +128,14 @@ def test_an_ask_under_a_key_that_nobody_vouches_for_yet_names_who_could(door: Do
     assert any(isinstance(effect, SendVote) for effect in answered)
 
 
-def test_an_ask_whose_signature_is_wrong_is_unreadable(door: Door) -> None:
+def test_declines_vote_request_with_invalid_signature(door: Door) -> None:
     mine = SigningIdentity(
         NORTH, door.south.node.signer, bytes(32), door.north.certificate.id, door.world.genesis.id
     )
     assert door.answer(door.ask(author=mine)) == "ask_unreadable"
 
 
-def test_without_taxonomy_or_policies_there_is_no_vote(door: Door) -> None:
+def test_declines_without_taxonomy_or_policies(door: Door) -> None:
     for lacking in ("taxonomy", "policy"):
         holdings = RecordSet(ENGINES)
         holdings.adopt_epoch(door.world.genesis)
@@ -144,7 +144,7 @@ def test_without_taxonomy_or_policies_there_is_no_vote(door: Door) -> None:
         assert door.answer(door.ask()) == "governance_missing"
 
 
-def test_the_ask_names_the_epoch_in_force_for_its_scope(door: Door) -> None:
+def test_vote_request_must_specify_current_epoch_for_its_scope(door: Door) -> None:
     genesis = door.world.genesis.id
     right = ScopeEpoch(scope=genesis, epoch=genesis)
     assert door.answer(door.ask(epochs=(ScopeEpoch(scope=genesis, epoch=OTHER),))) == "epoch_other"
@@ -160,7 +160,7 @@ def test_the_ask_names_the_epoch_in_force_for_its_scope(door: Door) -> None:
     assert (outcome.mode, {cause.code for cause in outcome.causes}) == (OutcomeKind.REFUSE, {"scope_wrong"})
 
 
-def test_what_is_not_held_is_named_within_a_bound(door: Door) -> None:
+def test_decline_lists_missing_records_up_to_limit(door: Door) -> None:
     decline = door.decline(door.ask(relied=tuple(sorted((OTHER, door.credential.id)))))
     assert (decline.code, decline.missing) == ("records_missing", (OTHER,))
     many = tuple(sorted(sha256(b"%d" % n) for n in range(FETCH_IDS_MAX)))
@@ -169,11 +169,11 @@ def test_what_is_not_held_is_named_within_a_bound(door: Door) -> None:
     assert decline.missing[0] == OTHER
 
 
-def test_an_intent_is_an_intent(door: Door) -> None:
+def test_declines_vote_request_for_non_intent_record(door: Door) -> None:
     assert door.answer(door.ask(intent=door.credential.id)) == "ask_unreadable"
 
 
-def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abstains_on_evaluation_fault(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
     fault = EvaluationFault("policy_fault", "policy_rule_error")
     monkeypatch.setattr("comity.attestation.state_machines.voter.evaluate_vote_request", lambda case: fault)
@@ -181,7 +181,7 @@ def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 7])
-def test_a_voter_that_catches_up_goes_through_all_but_its_own_of_a_quorum(members: int) -> None:
+def test_voter_must_catch_up_with_rest_of_quorum_before_voting(members: int) -> None:
     world = MemoryCoalition([f"m{number}.example" for number in range(members)])
     own, *others = sorted(world.members)
     voter = Voter(world[own].node, world[own].holdings, START - 3_600, catches_up=True)

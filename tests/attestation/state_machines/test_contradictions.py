@@ -100,7 +100,7 @@ def story() -> Story:
     return Story()
 
 
-def test_two_votes_two_asks_and_two_actuations_contradict_each_other(story: Story) -> None:
+def test_conflicting_votes_vote_requests_and_materializations_yield_proofs(story: Story) -> None:
     twins = [
         (story.vote, story.held(story.another_vote())),
         (story.tracked.ask, story.held(story.another_ask())),
@@ -129,7 +129,7 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other(story: Stor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["t", "intent", "scope", "key", "member", "kind"])
-def test_what_may_be_said_beside_each_other(story: Story, name: str) -> None:
+def test_records_for_different_rounds_or_signers_do_not_conflict(story: Story, name: str) -> None:
     """Another time, intent or scope, another key, another member: each votes for itself."""
     other_values = {"t": START + 1, "intent": sha256(b"other"), "scope": sha256(b"another scope")}
     changes: dict[str, Any] = {key: value for key, value in other_values.items() if key == name}
@@ -147,7 +147,7 @@ def test_what_may_be_said_beside_each_other(story: Story, name: str) -> None:
         assert reason_of(story.world, story.proof(story.vote.record, other)) == "proof_wrong"
 
 
-def test_a_proof_that_shows_nothing_is_none(story: Story) -> None:
+def test_rejects_invalid_misbehavior_proofs(story: Story) -> None:
     one, other = story.vote.record, story.another_vote()
     broken = assemble_record(
         other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),)
@@ -175,7 +175,7 @@ def test_a_proof_that_shows_nothing_is_none(story: Story) -> None:
     assert holdings_of(story.world).admit([story.proof(one, other)]).admitted
 
 
-def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing(story: Story) -> None:
+def test_proof_with_unknown_rule_is_stored_but_accuses_nobody(story: Story) -> None:
     proof = story.proof(
         story.vote.record, story.another_vote(), rule="two_of_something", records=(b"1", b"2")
     )
@@ -185,7 +185,7 @@ def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing(story: S
     assert holdings.find_double_voters(story.world.genesis.id) == frozenset()
 
 
-def test_a_proof_waits_for_who_vouches_for_what_it_shows(story: Story) -> None:
+def test_proof_is_parked_until_accused_certificate_arrives(story: Story) -> None:
     proof = story.proof(story.vote.record, story.another_vote())
     holdings = RecordSet(ENGINES)
     holdings.adopt_epoch(story.world.genesis)
@@ -198,7 +198,7 @@ def test_a_proof_waits_for_who_vouches_for_what_it_shows(story: Story) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_noticed_does_not_depend_on_the_order(story: Story) -> None:
+def test_contradiction_detection_is_order_independent(story: Story) -> None:
     votes = [story.vote.record, story.another_vote()]
     proof = story.proof(*votes)
     everything = [story.tracked.intent.record, story.tracked.ask.record, *votes]
@@ -213,7 +213,7 @@ def test_what_is_noticed_does_not_depend_on_the_order(story: Story) -> None:
         assert holdings.find_double_voters(story.world.genesis.id) == {SOUTH}
 
 
-def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: Story) -> None:
+def test_detects_conflict_with_stored_materialization(story: Story) -> None:
     one, two = (
         story.institute.record_materialization(
             obtain_permit(story.world, story.institute.intent("plain/b", run=run))
@@ -231,7 +231,7 @@ def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: S
 
 
 @pytest.mark.slow
-def test_who_contradicts_itself_without_end_fills_nothing(story: Story) -> None:
+def test_contradiction_flood_is_capped_and_does_not_hide_other_members(story: Story) -> None:
     votes = [story.another_vote(expires=START + 1 + number) for number in range(CONTRADICTIONS_MAX + 20)]
     holdings = holdings_of(story.world, votes)
     assert len(holdings.drain_contradictions()) == CONTRADICTIONS_MAX
@@ -243,7 +243,7 @@ def test_who_contradicts_itself_without_end_fills_nothing(story: Story) -> None:
     assert BOARD in {one.member for one, _ in holdings.drain_contradictions()}
 
 
-def test_a_record_that_shows_nothing_is_no_proof_of_anything(story: Story) -> None:
+def test_bogus_proof_does_not_suppress_contradiction_detection(story: Story) -> None:
     """A liar that publishes one of a rule which nobody knows, about its own two votes, is proven all the same."""
     votes = [story.vote.record, story.another_vote()]
     blank = story.proof(*votes, rule="two_of_something", records=(b"", b""))
@@ -253,7 +253,7 @@ def test_a_record_that_shows_nothing_is_no_proof_of_anything(story: Story) -> No
         assert {record.id for record in pair} == {vote.id for vote in votes}
 
 
-def test_a_key_that_counts_no_more_discounts_nobody(story: Story) -> None:
+def test_proof_about_other_epoch_or_expired_key_excludes_nobody(story: Story) -> None:
     """Neither a vote under another epoch, nor of before it, nor of a key that it does not have."""
     epoch = story.world.genesis.id
     others: tuple[dict[str, Any], ...] = ({"epoch": sha256(b"other")}, {"t": START - 2 * YEAR})
@@ -272,7 +272,7 @@ def test_a_key_that_counts_no_more_discounts_nobody(story: Story) -> None:
 
 
 @pytest.mark.slow
-def test_two_of_the_largest_fit_into_a_proof(story: Story) -> None:
+def test_two_maximum_size_records_fit_in_proof(story: Story) -> None:
     """Nobody escapes a proof by padding what it says with fields of a later version."""
     institute = story.institute
     made = institute.holdings.get(
@@ -310,7 +310,7 @@ def padded(record: SignedRecord, author: MemoryOrganization, extra: int) -> Sign
     return sign_record(header, body, author.node.signer)
 
 
-def test_what_a_proof_shows_is_read_from_its_own_records(story: Story) -> None:
+def test_proof_is_self_contained(story: Story) -> None:
     """Whoever holds the proof needs neither of both records."""
     proof = story.proof(story.vote.record, story.another_vote())
     held = holdings_of(story.world)

@@ -40,7 +40,7 @@ NEWS: dict[str, Callable[[DeferredIntents], SignedRecord]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("news", NEWS)
-def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_selective_recheck_matches_rechecking_all_intents(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def heard() -> tuple[list[bytes], list[frozenset[bytes]]]:
         here = DeferredIntents(3)
         before = here.list_considered_records()
@@ -55,7 +55,7 @@ def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["start", "permit"])
-def test_a_missing_record_of_the_lineage_is_noticed(kind: str) -> None:
+def test_arrival_of_missing_lineage_record_triggers_recheck(kind: str) -> None:
     here = DeferredIntents(3, without=kind)
     before = here.list_considered_records()
     here.deliver_records(*here.lacked)
@@ -63,7 +63,7 @@ def test_a_missing_record_of_the_lineage_is_noticed(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_one_approval_has_two_of_many_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_approval_rechecks_only_its_intent_and_one_other(monkeypatch: pytest.MonkeyPatch) -> None:
     here = DeferredIntents(12)
     looked: list[bytes] = []
 
@@ -84,7 +84,7 @@ def test_one_approval_has_two_of_many_looked_at(monkeypatch: pytest.MonkeyPatch)
     assert set(looked) == {intent.id for intent in here.intents}
 
 
-def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rechecks_of_many_intents_run_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Looking at hundreds of intents takes a second, in which the node would answer nobody."""
     here = DeferredIntents(12)
     looked: list[bytes] = []
@@ -102,7 +102,7 @@ def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) ->
     assert set(looked) == {intent.id for intent in here.intents}
 
 
-def test_more_news_than_are_remembered_concern_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_approval_is_not_missed_when_arrival_tracking_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "KEYS_MAX", 4)
     here = DeferredIntents(3)
     others = [here.world[NORTH].observe(sha256(b"%d" % number), "passed") for number in range(8)]

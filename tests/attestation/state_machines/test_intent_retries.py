@@ -147,7 +147,7 @@ def awaiting_approval(*down: str) -> tuple[Waiting, MemoryCoalition]:
     return held, held.world
 
 
-def test_two_stopped_members_hold_an_intent_and_are_named(held: Waiting) -> None:
+def test_intent_is_held_without_quorum_when_two_members_are_down(held: Waiting) -> None:
     assert held.tracked.status == "asking"
     held.past(lambda: held.tracked.status != "asking")
     assert (held.tracked.status, held.now) == ("held", START + VOTES_WAIT_S)
@@ -156,7 +156,7 @@ def test_two_stopped_members_hold_an_intent_and_are_named(held: Waiting) -> None
     assert set(held.world.members) - set(held.tracked.votes) == {SOUTH, BOARD}
 
 
-def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_so(held: Waiting) -> None:
+def test_withdrawal_stops_retries_but_does_not_undo_decision(held: Waiting) -> None:
     held.past(lambda: held.tracked.status == "held")
     asked = len(held.asked)
     held.tell(IntentWithdrawn(held.intent.id))
@@ -172,7 +172,7 @@ def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_s
 
 
 @pytest.mark.slow
-def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Waiting) -> None:
+def test_held_intent_expires_after_50_requests_with_backoff(held: Waiting) -> None:
     held.past(lambda: held.tracked.status == "expired")
     assert held.asked == list(schedule(VOTE_REQUESTS_PER_INTENT_MAX))
     assert (PAUSES[0], PAUSES[-1]) == (VOTE_REQUEST_BACKOFF_S_MIN, VOTE_REQUEST_BACKOFF_S_MAX)
@@ -188,7 +188,7 @@ def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Wa
     assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
-def test_a_held_intent_goes_on_by_itself_at_the_next_ask(held: Waiting) -> None:
+def test_held_intent_is_permitted_on_next_scheduled_retry(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
     held.past(lambda: held.tracked.status == "held")
     held.down = frozenset({SOUTH})
@@ -197,7 +197,7 @@ def test_a_held_intent_goes_on_by_itself_at_the_next_ask(held: Waiting) -> None:
     assert held.asked == list(schedule(5))
 
 
-def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(held: Waiting) -> None:
+def test_reconnecting_member_triggers_immediate_retry_of_same_intent(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 8)
     held.past(lambda: held.tracked.status == "held")
     held.now += 100
@@ -209,7 +209,7 @@ def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(
     assert held.tracked.permit.body.intent == held.intent.id
 
 
-def test_who_is_back_while_votes_are_waited_for_is_asked_after_that(held: Waiting) -> None:
+def test_reconnect_during_vote_wait_triggers_retry_after_wait(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 8)
     held.now += 2
     held.down = frozenset({BOARD})
@@ -220,7 +220,7 @@ def test_who_is_back_while_votes_are_waited_for_is_asked_after_that(held: Waitin
     assert held.asked[8] - held.asked[7] == VOTES_WAIT_S
 
 
-def test_who_is_back_and_does_not_vote_shortens_no_pause(held: Waiting) -> None:
+def test_reconnect_without_vote_does_not_reset_backoff(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
     held.past(lambda: held.tracked.status == "held")
     held.now += 30
@@ -231,7 +231,7 @@ def test_who_is_back_and_does_not_vote_shortens_no_pause(held: Waiting) -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
+def test_flapping_member_does_not_exhaust_retries(held: Waiting) -> None:
     """A liar that connects again every minute and never votes costs an intent a few asks, and not all of them."""
     for _ in range(300):
         held.now += 60
@@ -248,7 +248,7 @@ def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
     assert tracked.status == "permitted"
 
 
-def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
+def test_deferred_intent_expires_after_seven_days_without_retries() -> None:
     """Nobody is silent, so nobody is asked again; nothing but its age ends it."""
     held = Waiting()
     held.file(held.world[NORTH].intent("pooled"))
@@ -260,7 +260,7 @@ def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
     assert [need.code for need in held.tracked.needs] == ["approval"]
 
 
-def test_news_after_seven_days_opens_nothing(held: Waiting) -> None:
+def test_reconnect_after_seven_days_triggers_no_retry(held: Waiting) -> None:
     held.past(lambda: held.tracked.status == "held")
     held.now = START + VOTE_REQUEST_AGE_S_MAX + 1.0
     held.tell(UpdatesArrived((SOUTH, BOARD)))
@@ -269,7 +269,7 @@ def test_news_after_seven_days_opens_nothing(held: Waiting) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asks", [1, 3, 7])
-def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(held: Waiting, asks: int) -> None:
+def test_restart_preserves_retry_count_and_backoff(held: Waiting, asks: int) -> None:
     held.past(lambda: len(held.asked) == asks)
     held.past(lambda: held.tracked.status == "held")
     held.restart()
@@ -284,7 +284,7 @@ def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(held: Waitin
     assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
-def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs(held: Waiting) -> None:
+def test_vote_wait_starts_only_after_slow_startup_finishes(held: Waiting) -> None:
     """Else the wait is over before anybody was asked, its own node is called silent, and a long pause follows."""
     held.past(lambda: len(held.asked) == 7)
     held.down = frozenset()
@@ -296,7 +296,7 @@ def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs(h
 
 
 @pytest.mark.slow
-def test_who_restarts_again_and_again_asks_fifty_times_in_all(held: Waiting) -> None:
+def test_repeated_restarts_do_not_exceed_50_vote_requests(held: Waiting) -> None:
     for _ in range(2 * VOTE_REQUESTS_PER_INTENT_MAX):
         held.past(lambda: held.tracked.status != "asking")
         held.restart()
@@ -304,7 +304,7 @@ def test_who_restarts_again_and_again_asks_fifty_times_in_all(held: Waiting) -> 
     assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
-def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
+def test_needed_approval_triggers_new_voting_round() -> None:
     held, world = awaiting_approval()
     assert [need.code for need in held.tracked.needs] == ["approval"]
     held.now += 3600
@@ -315,7 +315,7 @@ def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
     assert (held.tracked.status, len(held.asked)) == ("permitted", 2)
 
 
-def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
+def test_joint_outputs_all_wait_when_one_needs_approval() -> None:
     held = Waiting()
     world = held.world
     tell_of_officer(world)
@@ -330,7 +330,7 @@ def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
     assert [claim.index for claim in held.tracked.permit.body.claims] == [0, 1]
 
 
-def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused() -> None:
+def test_joint_outputs_do_not_wait_when_one_is_refused() -> None:
     held = Waiting()
     tell_of_officer(held.world)
     held.intent = held.world[NORTH].intent("forbidden/x", "plain/a", "pooled")
@@ -340,7 +340,7 @@ def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused()
     assert [claim.index for claim in held.tracked.permit.body.claims] == [1]
 
 
-def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -> None:
+def test_approval_during_vote_wait_is_used_in_next_round() -> None:
     """Nobody tells of it twice, and only the board is silent, on which nothing depends."""
     held, world = awaiting_approval(BOARD)
     assert held.tracked.status == "asking"
@@ -353,7 +353,7 @@ def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -
     assert held.standing() == "permitted"
 
 
-def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
+def test_declined_approval_triggers_no_retry_and_is_not_evidence() -> None:
     held, world = awaiting_approval()
     before = (held.tracked.causes, held.tracked.needs)
     holder, _ = world[SOUTH].credentials["operator/dpo"]
@@ -372,7 +372,7 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
     assert (held.tracked.causes, held.tracked.needs) == before
 
 
-def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_later() -> None:
+def test_adverse_report_leads_to_refusal_even_if_voters_receive_it_late() -> None:
     held, world = awaiting_approval()
     held.now += 3600
     failed = world[NORTH].observe(held.intent.id, "failed")

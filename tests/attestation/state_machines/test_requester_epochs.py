@@ -39,7 +39,7 @@ def next_epoch(world: MemoryCoalition, rules: str, started: int) -> tuple[Signed
     return record, sign_with_own_salt(author, "policy", policy)
 
 
-def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
+def test_deferred_intent_is_retried_under_new_epoch() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     intent = north.intent("pooled")
@@ -57,7 +57,7 @@ def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
     assert tracked.status == "permitted"
 
 
-def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() -> None:
+def test_retries_quickly_when_members_lag_behind_new_epoch() -> None:
     """An intent that has waited for long would otherwise wait for minutes after each change of the coalition."""
     world = MemoryCoalition()
     north = world[NORTH]

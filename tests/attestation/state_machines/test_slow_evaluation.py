@@ -23,7 +23,7 @@ def vote_of(world: MemoryCoalition, member: str, ask: SendVoteRequest) -> VoteAr
     return VoteArrived(ask.ask.id, vote)
 
 
-def test_answers_that_came_while_this_node_judged_count() -> None:
+def test_votes_received_during_slow_local_evaluation_count() -> None:
     world = MemoryCoalition()
     requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
     (ask,) = (e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest))
@@ -35,7 +35,7 @@ def test_answers_that_came_while_this_node_judged_count() -> None:
     assert tracked.status == "permitted"
 
 
-def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
+def test_retries_quickly_while_member_is_still_receiving_lineage() -> None:
     world = MemoryCoalition()
     requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
     now, effects = float(START), requester.handle(START, IntentFiled(intent))

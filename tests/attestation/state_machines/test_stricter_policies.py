@@ -54,7 +54,7 @@ def story() -> tuple[MemoryCoalition, Any]:
 
 
 @pytest.mark.parametrize("who", [NORTH, INSTITUTE])
-def test_writer_and_reader_find_the_columns_that_a_new_policy_withholds(who: str) -> None:
+def test_writer_and_reader_detect_columns_withheld_by_new_policy(who: str) -> None:
     world, made = story()
     holdings = world[who].holdings
     version, present = holdings.get(made.id), holdings.get_governance()
@@ -67,7 +67,7 @@ def test_writer_and_reader_find_the_columns_that_a_new_policy_withholds(who: str
     assert find_newly_withheld_columns(holdings, without, version) == (), "no policy covers the asset"
 
 
-def test_a_column_that_the_same_step_would_get_again_is_not_withheld() -> None:
+def test_column_that_rerun_would_keep_is_not_reported_as_withheld() -> None:
     """Nobody would get rid of such a finding by making the version again."""
     world, made = story()
     holdings = world[NORTH].holdings
@@ -80,7 +80,7 @@ def test_a_column_that_the_same_step_would_get_again_is_not_withheld() -> None:
 
 
 @pytest.mark.slow
-def test_a_passed_check_is_not_asked_for_again() -> None:
+def test_previously_passed_check_is_not_required_again() -> None:
     """The step had it, and the lineage does not say so. Both policies ask for it."""
     world = MemoryCoalition(policy=classed(RULES + CHECKED, sex="checked"))
     clinic = world[NORTH]

@@ -87,7 +87,7 @@ def ballots_of(world: MemoryCoalition, *records: SignedRecord) -> BallotTracker:
         ),
     ],
 )
-def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_since(
+def test_committed_member_prepares_other_epoch_only_after_later_quorum(
     said: MemberBallotState, choice: BallotChoice, prepared: Iterable[BallotChoice], *, allowed: bool
 ) -> None:
     assert may_prepare(said, choice, frozenset(prepared)) == allowed
@@ -102,7 +102,7 @@ def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_sin
         (MemberBallotState(2), BallotChoice(2, Y), False),
     ],
 )
-def test_a_member_commits_once_in_its_last_ballot(
+def test_member_commits_only_once_and_in_its_latest_ballot(
     said: MemberBallotState, choice: BallotChoice, *, allowed: bool
 ) -> None:
     assert may_commit(said, choice, frozenset({BallotChoice(2, X)})) == allowed
@@ -111,7 +111,7 @@ def test_a_member_commits_once_in_its_last_ballot(
 # Earlier statements
 
 
-def test_the_order_of_arrival_does_not_matter(world: MemoryCoalition) -> None:
+def test_ballot_state_is_independent_of_arrival_order(world: MemoryCoalition) -> None:
     records = [say(world, name, "prepare", 4) for name in (NORTH, SOUTH, BOARD)]
     records += [say(world, SOUTH, "commit", 4), say(world, SOUTH, "prepare", 6, Y)]
     world.distribute_records(*records)
@@ -122,7 +122,7 @@ def test_the_order_of_arrival_does_not_matter(world: MemoryCoalition) -> None:
         assert ballots.get_member_state(SOUTH) == MemberBallotState(6, BallotChoice(4, X))
 
 
-def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world: MemoryCoalition) -> None:
+def test_ignores_ballot_statement_with_wrong_predecessor_or_subject(world: MemoryCoalition) -> None:
     ballots = ballots_of(
         world,
         say(world, SOUTH, "prepare", 1, previous=Y),
@@ -132,7 +132,7 @@ def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world
     assert ballots.get_member_state(SOUTH) == MemberBallotState()
 
 
-def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: MemoryCoalition) -> None:
+def test_epoch_is_chosen_by_quorum_of_commits_in_same_ballot(world: MemoryCoalition) -> None:
     ballots = ballots_of(world, *(say(world, name, "commit", 7) for name in (NORTH, SOUTH)))
     ballots = ballots_of(world, say(world, BOARD, "commit", 8), say(world, NORTH, "commit", 7, name="again"))
     assert not ballots.get_quorum_commits(X)
@@ -140,7 +140,7 @@ def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: MemoryCoalition) ->
     assert {commit.header.member for commit in ballots.get_quorum_commits(X)} == {NORTH, SOUTH, BOARD}
 
 
-def test_a_member_pauses_until_a_quorum_takes_part_and_if_messages_are_slow(world: MemoryCoalition) -> None:
+def test_member_backs_off_without_quorum_or_with_slow_messages(world: MemoryCoalition) -> None:
     owned = [ballot for ballot in range(24) if sorted(FOUR_MEMBERS)[ballot % 4] == NORTH]
     ballots = ballots_of(world, *(say(world, NORTH, "prepare", ballot) for ballot in owned))
     assert ballots.compute_backoff_exponent(NORTH) == 6
@@ -164,7 +164,7 @@ def machine(world: MemoryCoalition, name: str) -> EpochDrafts:
     return EpochDrafts(world[name].node, world[name].holdings)
 
 
-def test_signatures_of_several_copies_are_united(world: MemoryCoalition) -> None:
+def test_signatures_from_draft_copies_are_merged(world: MemoryCoalition) -> None:
     succession = machine(world, NORTH)
     first = draft(world, SOUTH)
     assert succession.add_draft(first)
@@ -175,7 +175,7 @@ def test_signatures_of_several_copies_are_united(world: MemoryCoalition) -> None
     assert succession.drafts[0].is_signed
 
 
-def test_an_author_has_a_few_drafts_beside_those_that_a_quorum_signed(world: MemoryCoalition) -> None:
+def test_drafts_per_author_are_capped_except_those_signed_by_quorum(world: MemoryCoalition) -> None:
     succession = machine(world, NORTH)
     signed = draft(world, SOUTH, BOARD, INSTITUTE, started=START - 1_000)
     own = [draft(world, SOUTH, started=START + number) for number in range(DRAFTS_PER_MEMBER_MAX + 3)]
@@ -187,7 +187,7 @@ def test_an_author_has_a_few_drafts_beside_those_that_a_quorum_signed(world: Mem
     assert not held & {record.id for record in own[:3]}
 
 
-def test_a_newcomer_drafts_no_epoch(world: MemoryCoalition) -> None:
+def test_invitee_cannot_draft_epoch(world: MemoryCoalition) -> None:
     body = world[NORTH].holdings.epoch.body
     newcomer = Member("new.example", (derive_test_key("new.example").public_key,), ("new.example",))
     wider = msgspec.structs.replace(
@@ -230,7 +230,7 @@ def spoken(world: MemoryCoalition, names: Iterable[str], now: int) -> list[tuple
     return found
 
 
-def test_the_members_follow_the_one_whose_turn_it_is(world: MemoryCoalition) -> None:
+def test_members_prepare_and_commit_after_ballot_leader(world: MemoryCoalition) -> None:
     first = opener(world, START)
     others = [name for name in FOUR_MEMBERS if name != first]
     assert not spoken(world, others, START)
@@ -240,7 +240,7 @@ def test_the_members_follow_the_one_whose_turn_it_is(world: MemoryCoalition) -> 
     assert sorted(name for name, kind in said if kind == "commit") == sorted(FOUR_MEMBERS)
 
 
-def test_a_member_that_restarts_goes_on_where_it_was(world: MemoryCoalition) -> None:
+def test_restarted_member_resumes_ballot_without_repeating_statements(world: MemoryCoalition) -> None:
     """A new machine over the same records neither prepares again nor commits twice."""
     first = opener(world, START)
     others = [name for name in FOUR_MEMBERS if name != first]
@@ -251,7 +251,7 @@ def test_a_member_that_restarts_goes_on_where_it_was(world: MemoryCoalition) -> 
     assert not spoken(world, FOUR_MEMBERS, START)
 
 
-def test_nobody_opens_a_ballot_while_all_may_commit_in_the_last_one(world: MemoryCoalition) -> None:
+def test_no_new_ballot_opens_while_previous_one_can_commit(world: MemoryCoalition) -> None:
     about = draft(world, NORTH, SOUTH, BOARD)
     ballot = (START - world[NORTH].holdings.epoch.body.started) // BALLOT_S
     world.distribute_records(
@@ -266,7 +266,7 @@ def test_nobody_opens_a_ballot_while_all_may_commit_in_the_last_one(world: Memor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("off", [-4, 4])
-def test_a_clock_that_is_wrong_by_4_seconds_stops_nobody(world: MemoryCoalition, off: int) -> None:
+def test_ballot_completes_with_4_second_clock_skew(world: MemoryCoalition, off: int) -> None:
     """The three members that are up need each other, and one of them has the wrong clock."""
     up = [name for name in FOUR_MEMBERS if name != BOARD]
     for now in range(START, START + 30):
@@ -276,7 +276,7 @@ def test_a_clock_that_is_wrong_by_4_seconds_stops_nobody(world: MemoryCoalition,
     assert world[SOUTH].holdings.ballots.get_quorum_commits(chosen.id)
 
 
-def test_nothing_is_due_for_an_epoch_that_begins_later(world: MemoryCoalition) -> None:
+def test_no_ballot_statement_is_due_for_future_epoch(world: MemoryCoalition) -> None:
     now = START
     while opener(world, now) != NORTH:
         now += BALLOT_S
@@ -294,7 +294,7 @@ def comment(world: MemoryCoalition, member: str, code: str, about: bytes, **para
     world.distribute_records(world[member].node.create_record("comment", body, START, subject=(about,)))
 
 
-def test_only_its_author_withdraws_a_draft_and_says_until_when_it_is_proposed(world: MemoryCoalition) -> None:
+def test_only_author_can_withdraw_draft_or_set_its_deadline(world: MemoryCoalition) -> None:
     succession = machine(world, NORTH)
     succession.add_draft(draft(world, SOUTH, NORTH, BOARD))
     (held,) = succession.drafts
@@ -316,7 +316,7 @@ def test_only_its_author_withdraws_a_draft_and_says_until_when_it_is_proposed(wo
 
 
 @pytest.mark.parametrize("prepared", [False, True])
-def test_a_withdrawn_draft_is_chosen_only_if_a_quorum_had_prepared_it(
+def test_withdrawn_draft_proceeds_only_if_quorum_had_prepared_it(
     world: MemoryCoalition, *, prepared: bool
 ) -> None:
     """Somebody may have committed it then, and could never commit another."""
@@ -329,9 +329,7 @@ def test_a_withdrawn_draft_is_chosen_only_if_a_quorum_had_prepared_it(
     assert bool(spoken(world, FOUR_MEMBERS, START)) == prepared
 
 
-def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_names(
-    world: MemoryCoalition,
-) -> None:
+def test_rotated_node_signs_ballots_with_key_listed_in_epoch(world: MemoryCoalition) -> None:
     north, draft = world[NORTH], build_next_epoch(world, START, certificate="ballot")
     renewed = replace(north.node, signer=derive_test_key("a new key"))
     earlier = (derive_test_key("an earlier key"), north.node.signer)
@@ -359,7 +357,7 @@ def renewed(world: MemoryCoalition, node: str, at: int) -> EpochDrafts:
     [("n1", START, True), ("n1", START - 2 * YEAR, False), ("n2", START, False)],
     ids=["the node that had the key", "a certificate before the epoch", "another node"],
 )
-def test_a_node_that_lost_its_key_goes_on_in_ballots_with_the_next_one(
+def test_node_that_lost_its_key_continues_ballots_with_replacement_key(
     world: MemoryCoalition, node: str, certified: int, *, is_heard: bool
 ) -> None:
     machine = renewed(world, node, certified)
@@ -372,7 +370,7 @@ def test_a_node_that_lost_its_key_goes_on_in_ballots_with_the_next_one(
         assert world[SOUTH].holdings.ballots.get_member_state(NORTH).last >= 0
 
 
-def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: MemoryCoalition) -> None:
+def test_replaced_key_is_ignored_once_epoch_lists_new_key(world: MemoryCoalition) -> None:
     """Somebody who has stolen it still has its certificate."""
     new = derive_test_key("a new key").public_key
     keys = [

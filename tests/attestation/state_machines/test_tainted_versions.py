@@ -69,7 +69,7 @@ def codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
-def test_what_was_made_before_stands_where_no_rule_minds() -> None:
+def test_tainted_input_is_usable_unless_rule_objects() -> None:
     world, made = consumer()
     revocation = world[NORTH].revoke(credential(world, NORTH).id)
     world.distribute_records(revocation)
@@ -79,7 +79,7 @@ def test_what_was_made_before_stands_where_no_rule_minds() -> None:
     assert all(vote.body.adverse == (revocation.id,) for vote in tracked.votes.values())
 
 
-def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
+def test_rule_can_defer_step_with_tainted_input() -> None:
     world, made = consumer(WARY)
     assert asked(world, made).status == "permitted"
     world.distribute_records(world[NORTH].revoke(credential(world, NORTH).id))
@@ -89,7 +89,7 @@ def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
 
 
 @pytest.mark.quick
-def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
+def test_revocation_known_to_one_voter_affects_only_its_vote() -> None:
     world, made = consumer(WARY)
     world.distribute_records(world[NORTH].revoke(credential(world, NORTH).id), only=[BOARD])
     tracked = asked(world, made)
@@ -98,7 +98,7 @@ def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
 
 
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE])
-def test_nobody_marks_what_another_made(who: str) -> None:
+def test_revocation_by_another_member_does_not_taint(who: str) -> None:
     world, made = consumer(WARY)
     world.distribute_records(world[who].revoke(credential(world, NORTH).id))
     tracked = asked(world, made)
@@ -106,14 +106,14 @@ def test_nobody_marks_what_another_made(who: str) -> None:
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
-def test_a_node_certificate_that_was_taken_back_marks_what_its_key_asked_for() -> None:
+def test_revoked_node_certificate_taints_versions_it_requested() -> None:
     world, made = consumer(WARY)
     world.distribute_records(world[NORTH].revoke(world[NORTH].certificate.id))
     assert "input_marked_unseen" in codes(asked(world, made))
 
 
 @pytest.mark.quick
-def test_a_link_above_that_was_taken_back_marks_what_was_made_below() -> None:
+def test_revoked_parent_credential_taints_delegates_versions() -> None:
     world = MemoryCoalition(policy=build_policy_body(WARY))
     north = world[NORTH]
     world.distribute_records(north.owner_policy(released=("standing", START + YEAR)))
@@ -130,7 +130,7 @@ def test_a_link_above_that_was_taken_back_marks_what_was_made_below() -> None:
     assert "input_marked_unseen" in codes(asked(world, made.id, "again"))
 
 
-def test_a_suspension_marks_while_it_lasts() -> None:
+def test_suspension_taints_only_until_it_expires() -> None:
     world, made = consumer(WARY)
     world.distribute_records(world[NORTH].suspend(credential(world, NORTH).id, START + 60))
     assert "input_marked_unseen" in codes(asked(world, made))
@@ -140,7 +140,7 @@ def test_a_suspension_marks_while_it_lasts() -> None:
     assert later.standing == "permitted"
 
 
-def test_a_stranger_judges_a_marked_use_again() -> None:
+def test_bundle_with_input_tainted_by_revocation_is_reevaluated() -> None:
     world, made = consumer(WARY)
     revocation = world[NORTH].revoke(credential(world, NORTH).id)
     world.distribute_records(revocation)
@@ -166,7 +166,7 @@ def mark(world: MemoryCoalition, who: str, subject: bytes, weight: int = 0) -> S
 
 
 @pytest.mark.parametrize("rules", [RULES, WARY])
-def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> None:
+def test_version_derived_from_invalidated_input_is_tainted_but_valid(rules: str) -> None:
     world, made = consumer(rules)
     said = mark(world, NORTH, made)
     world.distribute_records(said)
@@ -177,7 +177,7 @@ def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> 
 
 
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE, BOARD])
-def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
+def test_taint_report_from_non_owner_is_ignored(who: str) -> None:
     world, made = consumer(WARY)
     world.distribute_records(mark(world, who, made))
     tracked = asked(world, made)
@@ -185,14 +185,14 @@ def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
-def test_a_mark_that_was_taken_back_marks_nothing() -> None:
+def test_revoked_taint_report_has_no_effect() -> None:
     world, made = consumer(WARY)
     said = mark(world, NORTH, made)
     world.distribute_records(said, world[NORTH].revoke(said.id))
     assert asked(world, made).status == "permitted"
 
 
-def test_a_mark_said_often_fills_no_vote() -> None:
+def test_repeated_taint_reports_are_listed_once_per_vote() -> None:
     world, made = consumer(RULES)
     world.distribute_records(
         *(mark(world, NORTH, made, weight) for weight in range(ADVERSE_PER_VOTE_MAX + 8))
@@ -202,7 +202,7 @@ def test_a_mark_said_often_fills_no_vote() -> None:
     assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
 
 
-def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
+def test_taint_report_on_intent_acts_as_ordinary_dispute() -> None:
     """Else whoever disputes an intent with this word would be passed over."""
     world, made = consumer(RULES)
     intent = world[INSTITUTE].intent("plain/used", inputs=(made,))
@@ -212,13 +212,13 @@ def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
     assert "observation_disputed" in codes(tracked)
 
 
-def test_another_dispute_beside_a_mark_bars_as_ever() -> None:
+def test_dispute_of_tainted_version_still_causes_refusal() -> None:
     world, made = consumer(RULES)
     world.distribute_records(mark(world, NORTH, made), world[NORTH].observe(made, "disputed"))
     assert asked(world, made).status == "refused"
 
 
-def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
+def test_bundle_with_input_tainted_by_report_is_reevaluated() -> None:
     world, made = consumer(RULES)
     said = mark(world, NORTH, made)
     world.distribute_records(said)
@@ -232,7 +232,7 @@ def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
 
 
 @pytest.mark.quick
-def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() -> None:
+def test_node_and_voters_apply_report_again_after_suspension_expires() -> None:
     world = MemoryCoalition()
     institute = world[INSTITUTE]
     made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
@@ -265,7 +265,7 @@ LOW_COUNTS = RULES + (
         (RULES, "released", ("survival_study", "care"), "rolled_back"),
     ],
 )
-def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
+def test_rollback_does_not_restore_version_that_exceeds_current_policy(
     rules: str, asset: str, purposes: tuple[str, str], outcome: str
 ) -> None:
     world = MemoryCoalition(policy=build_policy_body(rules))
@@ -289,7 +289,7 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
 
 
 @pytest.mark.quick
-def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
+def test_version_is_rolled_back_only_if_its_partition_group_is_reversible() -> None:
     """Two classes of one asset, of which one is written for good."""
     world = MemoryCoalition()
     institute = world[INSTITUTE]
@@ -321,7 +321,7 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
 
 
 @pytest.mark.quick
-def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -> None:
+def test_taint_persists_while_cross_coalition_origins_are_unknown() -> None:
     world, made = consumer()
     north = world[NORTH]
     about = (north.holdings, north.node, north.holdings.get(made), START)

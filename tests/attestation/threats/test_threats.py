@@ -101,9 +101,7 @@ def institute(world: MemoryCoalition) -> MemoryOrganization:
     return world[INSTITUTE]
 
 
-def test_requester_that_holds_all_votes_and_tries_every_subset(
-    world: MemoryCoalition, north: MemoryOrganization
-) -> None:
+def test_no_vote_subset_yields_unsupported_claim(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """No choice of votes gives a claim that some vote in it does not support by itself."""
     intent = north.intent("plain/a", "forbidden/b")
     tracked = world.decide(intent)
@@ -128,7 +126,9 @@ def test_requester_that_holds_all_votes_and_tries_every_subset(
 
 
 @pytest.mark.slow
-def test_mixed_asks(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_rejects_permit_mixing_votes_from_two_vote_requests(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     """Votes of two asks of one intent never make one certificate."""
     intent = north.intent("plain/a")
     first = world.decide(intent)
@@ -148,7 +148,9 @@ def test_mixed_asks(world: MemoryCoalition, north: MemoryOrganization) -> None:
     assert forged_permit_problem(world, first, votes=mixed) == "vote_spliced"
 
 
-def test_expired_votes(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_permit_cannot_outlive_its_votes_or_credential(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     """A permit ends with the first of its votes, and a vote with the lease or the first credential."""
     north.credential("automation/short", kind="automation", held_by="node/n1", not_after=START + 90)
     world.distribute_records(north.credentials["automation/short"][1])
@@ -160,7 +162,9 @@ def test_expired_votes(world: MemoryCoalition, north: MemoryOrganization) -> Non
 
 
 @pytest.mark.slow
-def test_evidence_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_refuses_evidence_spliced_from_another_intent(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     other = north.intent("guarded", run="other")
     intent = north.intent("guarded", run="mine")
     assert "tier_low" in causes(world.decide(intent, now=START))
@@ -171,7 +175,7 @@ def test_evidence_spliced_from_another_intent(world: MemoryCoalition, north: Mem
     assert world.decide(honest, [north.evidence(honest)]).standing == "permitted"
 
 
-def test_vote_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_ignores_vote_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
     one = world.decide(north.intent("plain/a", run="one"))
     two = world.decide(north.intent("plain/a", run="two"))
     votes = [*list(one.votes.values())[:2], *two.votes.values()][:4]
@@ -180,7 +184,7 @@ def test_vote_spliced_from_another_intent(world: MemoryCoalition, north: MemoryO
     assert {v.member for v in counted.votes} == {v.member for v in votes[:2]}
 
 
-def test_two_votes_for_one_intent_and_t(world: MemoryCoalition) -> None:
+def test_voter_never_casts_two_votes_in_one_round(world: MemoryCoalition) -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -208,7 +212,9 @@ def test_voter_that_votes_twice_counts_once(world: MemoryCoalition, north: Memor
     assert isinstance(tally_votes(both, tracked.ask, tracked.intent, north.holdings.epoch), UndecidedTally)
 
 
-def test_adverse_record_known_to_one_voter_only(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_revocation_affects_only_voters_that_received_it(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     """Whoever holds a revocation votes with it and names it; the others decide on what they hold."""
     north.credential("automation/old", kind="automation", held_by="node/n1")
     credential = north.credentials["automation/old"][1]
@@ -229,7 +235,7 @@ def test_adverse_record_known_to_one_voter_only(world: MemoryCoalition, north: M
 
 
 @pytest.mark.slow
-def test_agent_that_is_suspended(world: MemoryCoalition) -> None:
+def test_suspension_by_authorized_issuer_refuses_until_it_expires(world: MemoryCoalition) -> None:
     """From when a voter holds it, to before its end, and only by who may revoke."""
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
@@ -247,7 +253,7 @@ def test_agent_that_is_suspended(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.slow
-def test_adverse_record_by_someone_not_entitled(world: MemoryCoalition) -> None:
+def test_unauthorized_adverse_record_is_ignored(world: MemoryCoalition) -> None:
     """One liar's invented failure, or a revocation by another organization, blocks nobody."""
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
@@ -264,7 +270,7 @@ def test_adverse_record_by_someone_not_entitled(world: MemoryCoalition) -> None:
     assert "observation_failed" in why_refused(refused)
 
 
-def test_duplicate_key_counted_twice(world: MemoryCoalition) -> None:
+def test_key_certified_by_two_members_counts_once(world: MemoryCoalition) -> None:
     """A node key that two organizations certify counts for one of them."""
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]
     shared = south.owner.create_record(
@@ -296,7 +302,9 @@ def test_duplicate_key_counted_twice(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.slow
-def test_ownership_laundered_through_one_hop(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_intermediate_step_cannot_launder_ownership(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     """What is pooled from a clinic's rows stays under the clinic's say, until the clinic releases it."""
     north = materialize_released_asset(world, NORTH)
     world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
@@ -317,7 +325,9 @@ def test_ownership_laundered_through_one_hop(world: MemoryCoalition, institute: 
     assert after.standing == "permitted"
 
 
-def test_actuation_that_forgets_an_owner(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_refuses_input_whose_record_omits_an_owner(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     """A writer that states a milder governance state than its permit gave is refused at the next use."""
     north = materialize_released_asset(world, NORTH)
     world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
@@ -332,7 +342,9 @@ def test_actuation_that_forgets_an_owner(world: MemoryCoalition, institute: Memo
     assert "governance_state_wrong" in why_refused(tracked)
 
 
-def test_live_owner_cannot_be_outvoted(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_owner_without_standing_consent_cannot_be_outvoted(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     north, south = materialize_released_asset(world, NORTH), materialize_released_asset(world, SOUTH)
     world.distribute_records(*lineage_of(world, north), *lineage_of(world, south), only=[INSTITUTE])
     standing = world[SOUTH].owner_policy(released=("standing", START + YEAR))
@@ -345,7 +357,7 @@ def test_live_owner_cannot_be_outvoted(world: MemoryCoalition, institute: Memory
     assert with_north.standing == "permitted"
 
 
-def test_approval_by_the_requester_itself(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_self_approval_does_not_count(world: MemoryCoalition, institute: MemoryOrganization) -> None:
     institute.credential(
         "operator/both",
         classes=("data-steward", "data-protection-officer"),
@@ -363,7 +375,7 @@ def test_approval_by_the_requester_itself(world: MemoryCoalition, institute: Mem
     )
 
 
-def test_approval_of_something_else_than_was_shown(
+def test_mismatched_or_expired_approval_does_not_count(
     world: MemoryCoalition, institute: MemoryOrganization
 ) -> None:
     world[SOUTH].credential(
@@ -388,7 +400,7 @@ def test_approval_of_something_else_than_was_shown(
     assert world.decide(again).standing == "permitted"
 
 
-def test_agent_that_does_more_than_it_was_delegated(
+def test_refuses_agent_acting_outside_delegated_scope(
     world: MemoryCoalition, institute: MemoryOrganization
 ) -> None:
     institute.credential("operator/lead", delegations=2)
@@ -408,7 +420,9 @@ def test_agent_that_does_more_than_it_was_delegated(
     assert bound[0].parameters["wanted"] == f"{INSTITUTE}/plain/other"
 
 
-def test_agent_without_its_own_signature(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_agent_needs_signed_ticket_for_current_run(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     """A credential alone moves nothing: who holds it signs a ticket for this run."""
     institute.credential("agent/a", kind="agent")
     world.distribute_records(institute.credentials["agent/a"][1])
@@ -433,7 +447,7 @@ def test_agent_without_its_own_signature(world: MemoryCoalition, institute: Memo
         ({"purposes": ()}, "purposes"),
     ],
 )
-def test_delegation_that_widens(
+def test_refuses_delegation_wider_than_parent_credential(
     world: MemoryCoalition, institute: MemoryOrganization, changes: dict[str, Any], bound: str
 ) -> None:
     institute.credential("operator/lead", delegations=1, purposes=("care",))
@@ -473,7 +487,9 @@ def test_preview_never_reaches_production(world: MemoryCoalition, north: MemoryO
 
 
 @pytest.mark.slow
-def test_trust_that_steps_down_silently(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_trust_downgrade_is_deferred_without_transition(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     """What was made under tier 1 flows into tier 0 only with every owner's transition."""
     first = north.intent("plain/a")
     made = north.record_materialization(obtain_permit(world, first, north.evidence(first)))
@@ -488,12 +504,12 @@ def test_trust_that_steps_down_silently(world: MemoryCoalition, north: MemoryOrg
     assert world.decide(attested, [north.evidence(attested)]).standing == "permitted"
 
 
-def test_writer_of_another_namespace(world: MemoryCoalition) -> None:
+def test_refuses_write_to_another_members_namespace(world: MemoryCoalition) -> None:
     tracked = world.decide(world[NORTH].intent(f"{SOUTH}/plain/a"))
     assert "not_the_writer" in why_refused(tracked)
 
 
-def test_ask_with_a_time_of_its_own_choosing(world: MemoryCoalition) -> None:
+def test_declines_backdated_or_postdated_vote_request(world: MemoryCoalition) -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -506,7 +522,7 @@ def test_ask_with_a_time_of_its_own_choosing(world: MemoryCoalition) -> None:
     assert [e.code for e in south.voter.handle(START, asked) if isinstance(e, SendDecline)] == ["starting"]
 
 
-def test_column_named_beyond_the_extent(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_rejects_input_containing_withheld_column(world: MemoryCoalition, north: MemoryOrganization) -> None:
     """An actuation that carries a column which the permit left out is no lineage."""
     patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
     columns = ("time", "age")
@@ -526,7 +542,9 @@ def test_column_named_beyond_the_extent(world: MemoryCoalition, north: MemoryOrg
     assert "column_not_permitted" in causes(refused)
 
 
-def test_restriction_is_what_the_policy_says(world: MemoryCoalition, north: MemoryOrganization) -> None:
+def test_restricted_claim_matches_policy_columns_and_obligations(
+    world: MemoryCoalition, north: MemoryOrganization
+) -> None:
     patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
     columns = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
     tracked = world.decide(
@@ -541,7 +559,9 @@ def test_restriction_is_what_the_policy_says(world: MemoryCoalition, north: Memo
     }
 
 
-def test_items_of_a_class_with_different_facts(world: MemoryCoalition, institute: MemoryOrganization) -> None:
+def test_refuses_partition_group_with_mixed_governance(
+    world: MemoryCoalition, institute: MemoryOrganization
+) -> None:
     """A class that mixes items of different governance is refused, whoever drew it up."""
     north = materialize_released_asset(world, NORTH)
     world.distribute_records(*lineage_of(world, north), only=[INSTITUTE])
@@ -557,7 +577,7 @@ def test_items_of_a_class_with_different_facts(world: MemoryCoalition, institute
     assert "class_mixed" in why_refused(tracked)
 
 
-def test_refusal_needs_a_quorum_of_refusals(world: MemoryCoalition) -> None:
+def test_refusal_requires_quorum_of_refusing_votes(world: MemoryCoalition) -> None:
     tracked = world.decide(world[NORTH].intent("forbidden/a"))
     assert tracked.status == "refused"
     votes = list(tracked.votes.values())
@@ -566,7 +586,7 @@ def test_refusal_needs_a_quorum_of_refusals(world: MemoryCoalition) -> None:
     assert isinstance(tally_votes(votes[:2], tracked.ask, tracked.intent, epoch), UndecidedTally)
 
 
-def test_one_liar_can_neither_block_nor_admit(world: MemoryCoalition) -> None:
+def test_one_unresponsive_member_cannot_block_permit(world: MemoryCoalition) -> None:
     for name in FOUR_MEMBERS:
         right = world.decide(
             world[NORTH].intent("plain/a", run=f"r-{name}"), down=[name] if name != NORTH else []

@@ -93,7 +93,7 @@ def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int =
 
 
 @pytest.mark.slow
-def test_proof_of_two_actuations_reaches_who_holds_one_only(world: MemoryCoalition) -> None:
+def test_double_materialization_proof_affects_voters_that_have_only_one(world: MemoryCoalition) -> None:
     """A consumer that was shown one of both refuses it as soon as anybody tells of the other."""
     institute = world[INSTITUTE]
     one, two = made_twice(world)
@@ -113,7 +113,7 @@ def test_proof_of_two_actuations_reaches_who_holds_one_only(world: MemoryCoaliti
 
 
 @pytest.mark.slow
-def test_several_proofs_of_one_thing_are_named_once(world: MemoryCoalition) -> None:
+def test_vote_lists_only_one_of_several_equivalent_proofs(world: MemoryCoalition) -> None:
     one, two = made_twice(world)
     shown = [proof(world, one, two, by) for by in (NORTH, SOUTH, BOARD)]
     world.distribute_records(*shown)
@@ -121,7 +121,7 @@ def test_several_proofs_of_one_thing_are_named_once(world: MemoryCoalition) -> N
     assert tracked.votes[BOARD].body.adverse == (min(record.id for record in shown),)
 
 
-def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: MemoryCoalition) -> None:
+def test_refusal_based_on_misbehavior_proof_verifies_offline(world: MemoryCoalition) -> None:
     """The bundle carries who vouches for what the proof shows, and not what it shows a second time."""
     institute = world[INSTITUTE]
     one, two = made_twice(world)
@@ -138,7 +138,7 @@ def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: MemoryC
     assert (described["rule"], described["accused"]) == ("two_actuations", INSTITUTE)
 
 
-def test_two_asks_for_one_round(world: MemoryCoalition) -> None:
+def test_proof_of_two_vote_requests_refuses_only_that_round(world: MemoryCoalition) -> None:
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
     institute, south = world[INSTITUTE], world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
@@ -162,7 +162,7 @@ def test_two_asks_for_one_round(world: MemoryCoalition) -> None:
     assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
 
 
-def test_asking_for_anothers_intent_takes_no_round_away(world: MemoryCoalition) -> None:
+def test_vote_request_for_another_members_intent_does_not_use_up_round(world: MemoryCoalition) -> None:
     """A member that asks for everybody's intents at every t ahead would else have all of them deferred."""
     north, south = world[NORTH], world[SOUTH]
     intent = north.intent("plain/a")
@@ -182,7 +182,7 @@ def test_asking_for_anothers_intent_takes_no_round_away(world: MemoryCoalition) 
     assert world.decide(intent).standing == "permitted"
 
 
-def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: MemoryCoalition) -> None:
+def test_proven_double_voter_does_not_count_toward_quorum(world: MemoryCoalition) -> None:
     """The others decide without it, and with one of them down nobody does."""
     north = world[NORTH]
     world.distribute_records(proof(world, *vote_of(world, SOUTH)))
@@ -198,7 +198,7 @@ def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: MemoryCoalit
     assert [(need.code, need.parameters) for need in waiting.needs] == [("epoch", {"member": SOUTH})]
 
 
-def test_proof_never_changes_what_a_certificate_carries(world: MemoryCoalition) -> None:
+def test_misbehavior_proof_does_not_invalidate_existing_permit(world: MemoryCoalition) -> None:
     """Readers with and without the proof agree on what is valid; who holds it starts nothing under such a permit."""
     north = world[NORTH]
     before = world.decide(north.intent("plain/a"), down=[BOARD])
@@ -220,7 +220,7 @@ def test_proof_never_changes_what_a_certificate_carries(world: MemoryCoalition) 
 
 
 @pytest.mark.slow
-def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: MemoryCoalition) -> None:
+def test_consent_of_double_voting_owner_is_still_required(world: MemoryCoalition) -> None:
     """Its vote makes up no quorum, and its say over what it owns is its own."""
     institute = world[INSTITUTE]
     source = materialize_released_asset(world, SOUTH)
@@ -235,7 +235,7 @@ def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: MemoryCoal
 
 
 @pytest.mark.parametrize("liars", [(), (SOUTH,), (SOUTH, BOARD)])
-def test_tally_without_those_who_voted_twice(world: MemoryCoalition, liars: tuple[str, ...]) -> None:
+def test_tally_excludes_double_voters(world: MemoryCoalition, liars: tuple[str, ...]) -> None:
     tracked = world.decide(world[NORTH].intent("plain/a"))
     holdings = world[NORTH].holdings
     votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR_MEMBERS]
@@ -249,7 +249,7 @@ def test_tally_without_those_who_voted_twice(world: MemoryCoalition, liars: tupl
         assert {cause.parameters["member"] for cause in found.causes} == set(liars)
 
 
-def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: MemoryCoalition) -> None:
+def test_does_not_wait_for_vote_of_excluded_member(world: MemoryCoalition) -> None:
     """Three are enough, and one permits less; the silent fourth could lift that only if it counted."""
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
@@ -268,7 +268,7 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: MemoryCoalition)
         assert more is not bool(doubted)
 
 
-def test_what_comes_as_a_vote_and_is_none_is_not_held(world: MemoryCoalition) -> None:
+def test_non_vote_record_sent_as_vote_is_not_stored(world: MemoryCoalition) -> None:
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
@@ -278,7 +278,7 @@ def test_what_comes_as_a_vote_and_is_none_is_not_held(world: MemoryCoalition) ->
     assert north.holdings.peek(revocation.id) is None
 
 
-def test_an_epoch_that_all_sign_counts_its_votes_again(world: MemoryCoalition) -> None:
+def test_double_voter_counts_again_in_next_epoch(world: MemoryCoalition) -> None:
     """Who belongs is the members' to say: under the epoch after it the proof is history."""
     world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     north = world[NORTH]
@@ -293,9 +293,7 @@ def test_an_epoch_that_all_sign_counts_its_votes_again(world: MemoryCoalition) -
 
 
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
-def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(
-    world: MemoryCoalition, others
-) -> None:
+def test_early_incorrect_vote_enters_permit_only_as_last_resort(world: MemoryCoalition, others) -> None:
     institute = world[INSTITUTE]
     intent, requester = institute.intent("plain/x"), institute.requester
     (sent,) = (

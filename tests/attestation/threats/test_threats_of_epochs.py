@@ -54,7 +54,7 @@ def world() -> MemoryCoalition:
     return MemoryCoalition()
 
 
-def test_epoch_that_begins_later_is_waited_for(world: MemoryCoalition) -> None:
+def test_future_epoch_is_pending_until_its_start_time(world: MemoryCoalition) -> None:
     """A drafter's fast clock stops nobody: until then everything goes on under the epoch before."""
     coming = build_next_epoch(world, AHEAD)
     adopted(world, coming, START)
@@ -70,13 +70,13 @@ def test_epoch_that_begins_later_is_waited_for(world: MemoryCoalition) -> None:
     assert world[SOUTH].holdings.epoch.id == world.genesis.id
 
 
-def test_epoch_of_the_next_seconds_is_adopted_at_once(world: MemoryCoalition) -> None:
+def test_epoch_starting_within_seconds_is_adopted_immediately(world: MemoryCoalition) -> None:
     coming = build_next_epoch(world, START + VOTE_REQUEST_AHEAD_S)
     adopted(world, coming, START)
     assert world[NORTH].holdings.epoch.id == coming.id
 
 
-def test_epochs_behind_one_that_is_waited_for_wait_too(world: MemoryCoalition) -> None:
+def test_successors_of_pending_epoch_are_queued_up_to_limit(world: MemoryCoalition) -> None:
     holdings = world[NORTH].holdings
     chain = [build_next_epoch(world, AHEAD)]
     while len(chain) < FUTURE_EPOCHS_MAX:
@@ -94,7 +94,7 @@ def test_epochs_behind_one_that_is_waited_for_wait_too(world: MemoryCoalition) -
     assert holdings.adopt_epoch(beyond, START).id == beyond.id
 
 
-def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: MemoryCoalition) -> None:
+def test_due_epoch_does_not_overtake_pending_predecessor(world: MemoryCoalition) -> None:
     holdings = world[NORTH].holdings
     first = build_next_epoch(world, AHEAD)
     second = build_next_epoch(world, AHEAD, after=first)
@@ -105,7 +105,7 @@ def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: Memor
     assert holdings.epoch.id == second.id
 
 
-def test_what_newcomers_say_before_they_are_members_is_not_lost(world: MemoryCoalition) -> None:
+def test_accepts_records_from_new_member_of_pending_epoch(world: MemoryCoalition) -> None:
     genesis = world[NORTH].holdings.epoch.body
     newcomer = Member("lab.example", (derive_test_key("lab.example").public_key,), ("lab.example",))
     members = tuple(sorted((*genesis.members, newcomer), key=lambda member: member.id))
@@ -124,7 +124,7 @@ def asked(world: MemoryCoalition, now: int) -> SendVoteRequest:
     return sent
 
 
-def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: MemoryCoalition) -> None:
+def test_declines_vote_request_dated_before_epoch_start(world: MemoryCoalition) -> None:
     """A vote for it would count for nothing."""
     coming = build_next_epoch(world, START + VOTE_REQUEST_AHEAD_S)
     sent = asked(world, START)
@@ -149,7 +149,7 @@ def _under(ask: SignedRecord, world: MemoryCoalition, epoch: bytes) -> Any:
 
 
 @pytest.mark.parametrize("ahead", [0, 1, VOTE_REQUEST_AHEAD_S - 1])
-def test_requester_asks_for_no_time_before_the_epoch(world: MemoryCoalition, ahead: int) -> None:
+def test_requester_never_dates_vote_request_before_epoch_start(world: MemoryCoalition, ahead: int) -> None:
     adopted(world, build_next_epoch(world, START + ahead), START)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     assert tracked.status == "permitted"
@@ -165,7 +165,7 @@ def followed(world: MemoryCoalition, t: int) -> tuple[SignedRecord, SignedRecord
 
 
 @pytest.mark.parametrize("late", [LEASE_S, LEASE_S + 1])
-def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
+def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(late: int) -> None:
     """Its bundle goes on verifying, and says so. Votes of the first edition refuse what was made under it."""
     world = MemoryCoalition(edition=Edition.FIRST)
     north, institute = world[NORTH], world[INSTITUTE]
@@ -217,7 +217,7 @@ def made_again(
 
 
 @pytest.mark.parametrize(("late", "standing"), [(SIGNING_S_MAX, "permitted"), (SIGNING_S_MAX + 1, "refused")])
-def test_members_that_sign_an_epoch_for_weeks_lose_no_work(
+def test_versions_created_during_epoch_signing_period_remain_usable(
     world: MemoryCoalition, late: int, standing: str
 ) -> None:
     made, after = followed(world, START + late)
@@ -228,7 +228,7 @@ def test_members_that_sign_an_epoch_for_weeks_lose_no_work(
     assert world.decide(intent, now=now).standing == standing
 
 
-def test_what_was_made_from_superseded_data_is_made_again_after_it() -> None:
+def test_rebuild_after_superseded_epoch_must_start_upstream() -> None:
     world = MemoryCoalition(edition=Edition.FIRST)
     institute, t = world[INSTITUTE], START + LEASE_S + 1
     first, after = followed(world, t)
@@ -242,7 +242,7 @@ def test_what_was_made_from_superseded_data_is_made_again_after_it() -> None:
     assert world.decide(intent, now=now).standing == "permitted"
 
 
-def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
+def test_refusal_of_superseded_input_verifies_offline() -> None:
     """A later reader gives the same votes, to the byte, that refused it."""
     world = MemoryCoalition(edition=Edition.FIRST)
     institute = world[INSTITUTE]
@@ -255,7 +255,7 @@ def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
     assert (report.level, report.notes) == ("re-judged", ())
 
 
-def test_who_judges_again_later_knows_no_more_than_the_voter(world: MemoryCoalition) -> None:
+def test_reevaluation_ignores_epochs_after_the_decision(world: MemoryCoalition) -> None:
     """Lineage of an epoch that came after the one judged under is unknown to both."""
     holdings = world[INSTITUTE].holdings
     adopted(world, build_next_epoch(world, START), START)
@@ -271,7 +271,7 @@ def test_who_judges_again_later_knows_no_more_than_the_voter(world: MemoryCoalit
         assert getattr(getattr(found, "cause", None), "code", None) == code
 
 
-def test_owner_that_has_left_is_named_as_such(world: MemoryCoalition) -> None:
+def test_deferral_reports_departed_owner(world: MemoryCoalition) -> None:
     """Its block stays its right, and whoever is blocked learns that no waiting lifts it."""
     institute = world[INSTITUTE]
     source = materialize_released_asset(world, SOUTH)
@@ -286,7 +286,7 @@ def test_owner_that_has_left_is_named_as_such(world: MemoryCoalition) -> None:
     assert [(n.code, n.parameters) for n in tracked.needs] == [("membership", {"member": SOUTH})]
 
 
-def test_owner_that_released_its_say_before_it_left_blocks_nobody(world: MemoryCoalition) -> None:
+def test_departed_owner_that_waived_consent_does_not_block(world: MemoryCoalition) -> None:
     institute, south = world[INSTITUTE], world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)

@@ -38,7 +38,7 @@ def causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
     return [(cause.code, dict(cause.parameters)) for cause in tracked.causes]
 
 
-def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:
+def test_ticket_without_run_id_covers_all_steps_of_first_run() -> None:
     world, north, ticket = with_operator()
     for asset in ("plain/a", "plain/b"):
         intent = north.intent(asset, who=WHO, run="run-1", under=ticket)
@@ -46,7 +46,7 @@ def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:
 
 
 @pytest.mark.quick
-def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> None:
+def test_ticket_reuse_in_second_run_is_refused() -> None:
     world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
     assert world.decide(first, (ticket,)).standing == "permitted"
@@ -62,7 +62,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
 
 
 @pytest.mark.quick
-def test_who_never_saw_the_first_run_is_too_few_for_a_second() -> None:
+def test_ticket_reuse_is_refused_even_if_one_voter_missed_first_run() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
     world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
@@ -73,7 +73,7 @@ def test_who_never_saw_the_first_run_is_too_few_for_a_second() -> None:
     assert second.standing == "refused"
 
 
-def test_another_members_intent_under_a_ticket_takes_nothing_away() -> None:
+def test_another_members_intent_does_not_use_up_ticket() -> None:
     world, north, ticket = with_operator()
     foreign = world[SOUTH].intent("plain/a", run="run-of-south", under=ticket)
     for member in world.members.values():
@@ -82,7 +82,7 @@ def test_another_members_intent_under_a_ticket_takes_nothing_away() -> None:
     assert world.decide(own, (ticket,)).standing == "permitted"
 
 
-def test_runs_under_different_tickets_have_nothing_to_do_with_each_other() -> None:
+def test_runs_with_different_tickets_are_independent() -> None:
     world, north, _ = with_operator()
     for name in ("run-1", "run-2"):
         ticket = one_use(north, purpose="care" if name == "run-1" else "")
@@ -90,7 +90,7 @@ def test_runs_under_different_tickets_have_nothing_to_do_with_each_other() -> No
         assert world.decide(intent, (ticket,)).standing == "permitted"
 
 
-def test_a_ticket_that_names_its_run_is_measured_by_that_alone() -> None:
+def test_ticket_with_run_id_is_valid_only_for_that_run() -> None:
     world, north, _ = with_operator()
     ticket = north.ticket(WHO, ["plain/**"], run="run-1")
     intent = north.intent("plain/a", who=WHO, run="run-1")
@@ -109,7 +109,7 @@ def three_runs() -> tuple[list[SignedRecord], Any]:
 
 @settings(max_examples=40, deadline=None)
 @given(order=st.permutations(range(6)), forgotten=st.booleans())
-def test_whatever_came_first_every_later_run_is_known_to_be_another(
+def test_ticket_reuse_is_detected_in_any_order_and_after_restart(
     three_runs: tuple[list[SignedRecord], Any],
     order: list[int],
     forgotten: bool,  # noqa: FBT001  drawn, not passed by anybody

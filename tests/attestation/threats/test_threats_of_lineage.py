@@ -104,9 +104,7 @@ def reason_of(world: MemoryCoalition, targets: Sequence[bytes]) -> str:
 @pytest.mark.parametrize(
     ("making", "code"), [(made_late, "permit_expired"), (made_without_a_quorum, "no_quorum")]
 )
-def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
-    world: MemoryCoalition, making: Any, code: str
-) -> None:
+def test_refusal_for_invalid_lineage_verifies_offline(world: MemoryCoalition, making: Any, code: str) -> None:
     institute = world[INSTITUTE]
     bad = making(world)
     tracked = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
@@ -116,9 +114,7 @@ def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
     assert reason_of(world, [bad.id]) == code
 
 
-def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(
-    world: MemoryCoalition,
-) -> None:
+def test_refusal_for_double_materialization_verifies_offline(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     one, two = made(world, "one"), made(world, "two")
     for name in (NORTH, SOUTH, BOARD):
@@ -132,7 +128,7 @@ def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(
     assert reason_of(world, [one.id, two.id]) == "slot_twice"
 
 
-def test_two_actuations_of_one_slot_with_another_before_them(world: MemoryCoalition) -> None:
+def test_slot_conflict_is_detected_despite_different_previous_versions(world: MemoryCoalition) -> None:
     """What voters strike no bundle lets pass: who made it, what, which partition and which generation."""
     institute = world[INSTITUTE]
     first = made(world, "first")
@@ -154,7 +150,7 @@ def test_two_actuations_of_one_slot_with_another_before_them(world: MemoryCoalit
     assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).standing == "refused"
 
 
-def test_claimed_input_is_checked_though_the_actuation_does_not_name_it(world: MemoryCoalition) -> None:
+def test_verifier_checks_intent_input_omitted_from_materialization_record(world: MemoryCoalition) -> None:
     """Who names fewer inputs than were claimed hides none from a stranger."""
     institute = world[INSTITUTE]
     source = made(world, "source")
@@ -165,7 +161,7 @@ def test_claimed_input_is_checked_though_the_actuation_does_not_name_it(world: M
     assert reason_of(world, [record.id, twin.id]) == "slot_twice"
 
 
-def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: MemoryCoalition) -> None:
+def test_reevaluation_excludes_intent_from_its_own_dependencies(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
     vote = tracked.votes[NORTH]
@@ -192,7 +188,7 @@ def obliging(count: int) -> MemoryCoalition:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [STATE_ENTRIES_MAX, STATE_ENTRIES_MAX + 1])
-def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
+def test_refuses_when_obligations_exceed_record_limit(count: int) -> None:
     world = obliging(count)
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("released", columns=COLUMNS))
@@ -206,7 +202,7 @@ def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
         assert verified(world, [record.id]).level == "re-judged"
 
 
-def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: MemoryCoalition) -> None:
+def test_no_permit_when_combined_vote_obligations_exceed_record_limit(world: MemoryCoalition) -> None:
     """Each has room for its own; a claim that has none for those of all is no permit, and the cause is told."""
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
@@ -239,7 +235,7 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: MemoryCo
     assert problem.cause.code == "classes_many"
 
 
-def test_consent_that_a_voter_adds_bounds_its_vote(world: MemoryCoalition) -> None:
+def test_vote_expires_with_newer_consent_known_only_to_voter(world: MemoryCoalition) -> None:
     """A newer policy that only voters hold ends the vote where its consent ends."""
     institute, south = world[INSTITUTE], world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
@@ -264,7 +260,7 @@ def test_consent_that_a_voter_adds_bounds_its_vote(world: MemoryCoalition) -> No
         ("refusal", "votes", Refusal),
     ],
 )
-def test_ids_out_of_order_or_twice_are_unreadable(
+def test_rejects_unsorted_or_duplicate_ids(
     world: MemoryCoalition, kind: str, field: str, form: type[Any]
 ) -> None:
     institute = world[INSTITUTE]

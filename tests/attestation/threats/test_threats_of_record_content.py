@@ -99,12 +99,12 @@ def read() -> Read:
         {"classes": ("unpublished",)},
     ],
 )
-def test_agent_that_reports_beyond_its_credential(read: Read, bounds: dict[str, Any]) -> None:
+def test_report_outside_agent_credential_scope_is_ignored(read: Read, bounds: dict[str, Any]) -> None:
     read.world.distribute_records(failed(read.agent(**bounds), read.made.id))
     assert read.standing() == "permitted"
 
 
-def test_agent_that_widens_its_own_credential_to_report(read: Read) -> None:
+def test_report_under_widened_delegation_is_ignored(read: Read) -> None:
     read.agent(assets=(f"{NORTH}/plain/another",))
     read.world.distribute_records(
         read.north.credential("agent/b", under="agent/a", actions=("observe",), delegations=0, kind="agent")
@@ -116,7 +116,7 @@ def test_agent_that_widens_its_own_credential_to_report(read: Read) -> None:
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("actions", [("observe",), ("materialize",), ("approve", "observe")])
 @pytest.mark.parametrize("kind", ["observation", "verification"])
-def test_agent_that_reports_within_its_credential_is_heard(
+def test_report_within_agent_credential_scope_causes_refusal(
     read: Read, kind: str, actions: tuple[str, ...]
 ) -> None:
     """And whoever judges again hears the same."""
@@ -142,12 +142,12 @@ def rejudged(world: MemoryCoalition, tracked: Any) -> None:
 
 
 @pytest.mark.parametrize("sort", ["owner", "node"])
-def test_organization_and_node_report_as_ever(read: Read, sort: str) -> None:
+def test_report_by_organization_or_node_key_causes_refusal(read: Read, sort: str) -> None:
     read.world.distribute_records(failed(getattr(read.north, sort), read.made.id))
     assert read.standing() == "refused"
 
 
-def test_agent_that_reports_against_an_intent_covers_all_that_it_would_make() -> None:
+def test_report_against_intent_requires_credential_for_all_outputs() -> None:
     for assets, standing in ((f"{NORTH}/plain/**", "refused"), (f"{NORTH}/plain/b", "permitted")):
         read = Read()
         intent = read.north.intent("plain/b", "plain/c", run="two")
@@ -155,7 +155,7 @@ def test_agent_that_reports_against_an_intent_covers_all_that_it_would_make() ->
         assert read.world.decide(intent).standing == standing
 
 
-def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key(world: MemoryCoalition) -> None:
+def test_approver_can_withdraw_own_approval_without_extra_permissions(world: MemoryCoalition) -> None:
     north, board = world[NORTH], world[BOARD]
     world.distribute_records(
         board.credential(
@@ -178,7 +178,7 @@ def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key(worl
 # What is taken back
 
 
-def test_report_of_an_agent_whose_credential_was_revoked(read: Read) -> None:
+def test_report_is_ignored_after_agent_credential_is_revoked(read: Read) -> None:
     """Nothing that a lost key says, before or after, holds up what was made; its organization says it once."""
     agent = read.agent()
     read.world.distribute_records(failed(agent, read.made.id))
@@ -192,7 +192,7 @@ def test_report_of_an_agent_whose_credential_was_revoked(read: Read) -> None:
     rejudged(read.world, tracked)
 
 
-def test_report_of_an_agent_whose_delegator_was_revoked(read: Read) -> None:
+def test_report_is_ignored_after_delegator_credential_is_revoked(read: Read) -> None:
     read.agent(delegations=2)
     read.world.distribute_records(
         read.north.credential("agent/b", under="agent/a", actions=("observe",), delegations=1, kind="agent")
@@ -206,7 +206,7 @@ def test_report_of_an_agent_whose_delegator_was_revoked(read: Read) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["owner", "itself"])
 @pytest.mark.parametrize("sort", ["owner", "node", "agent"])
-def test_report_that_was_taken_back_bars_nothing(read: Read, sort: str, by: str) -> None:
+def test_revoked_report_no_longer_blocks_step(read: Read, sort: str, by: str) -> None:
     author = read.agent() if sort == "agent" else getattr(read.north, sort)
     said = failed(author, read.made.id)
     read.world.distribute_records(said)
@@ -219,7 +219,7 @@ def test_report_that_was_taken_back_bars_nothing(read: Read, sort: str, by: str)
     rejudged(read.world, tracked)
 
 
-def test_report_that_somebody_else_takes_back_stands(read: Read) -> None:
+def test_report_still_applies_after_unauthorized_revocation(read: Read) -> None:
     other = read.north.credential("operator/other", actions=("observe",))
     read.world.distribute_records(other)
     said = failed(read.north.node, read.made.id)
@@ -237,7 +237,9 @@ def test_report_that_somebody_else_takes_back_stands(read: Read) -> None:
 
 
 @pytest.mark.slow
-def test_flood_of_reports_by_who_is_entitled_to_nothing(read: Read, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthorized_report_flood_is_capped_and_hides_no_valid_report(
+    read: Read, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A decision looks at a bounded number of them, however many are held."""
     liar = read.world[SOUTH]
     flood = [failed(liar.node, read.made.id, number=n + 1) for n in range(3 * ADVERSE_PER_SUBJECT_MAX)]
@@ -258,7 +260,7 @@ def test_flood_of_reports_by_who_is_entitled_to_nothing(read: Read, monkeypatch:
 
 
 @pytest.mark.slow
-def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives(read: Read) -> None:
+def test_report_flood_truncation_is_independent_of_arrival_order(read: Read) -> None:
     flood = [failed(read.north.node, read.made.id, number=n + 1) for n in range(ADVERSE_PER_SUBJECT_MAX + 40)]
     flood += [failed(read.north.owner, read.made.id, number=n + 1) for n in range(9)]
     read.world.distribute_records(*flood, only=[INSTITUTE])
@@ -278,7 +280,7 @@ def consenting(member: MemoryOrganization, name: str, number: int, *consents: Co
     return member.owner.create_record("owner_policy", body, START - 400, name=name, number=number)
 
 
-def test_consent_that_is_withdrawn_under_another_name(world: MemoryCoalition) -> None:
+def test_rejects_owner_policy_with_nonstandard_name(world: MemoryCoalition) -> None:
     """An owner policy has one name, so a number says which of two is the newer."""
     south, institute = world[SOUTH], world[INSTITUTE]
     made = materialize_released_asset(world, SOUTH)
@@ -294,7 +296,7 @@ def test_consent_that_is_withdrawn_under_another_name(world: MemoryCoalition) ->
     assert world.decide(intent, down=(SOUTH,)).standing == "deferred"
 
 
-def test_rules_of_an_owner_that_occupy_everybody(world: MemoryCoalition) -> None:
+def test_owner_rules_are_limited_in_bytes(world: MemoryCoalition) -> None:
     """They are bounded in bytes, and so is what each arrival costs everybody."""
     south = world[SOUTH]
     head = '@id("ok") permit(principal, action, resource); // '
@@ -305,7 +307,7 @@ def test_rules_of_an_owner_that_occupy_everybody(world: MemoryCoalition) -> None
             south.owner_policy(2, rules=head + beyond)
 
 
-def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(
+def test_policy_not_listed_in_any_epoch_is_not_compiled(
     world: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compiled: list[str] = []
@@ -321,7 +323,7 @@ def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(
     assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
 
 
-def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(
+def test_verifier_compiles_only_rules_that_targets_depend_on(
     world: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compiled: list[bytes] = []
@@ -339,7 +341,7 @@ def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(
     assert compiled == [policies[0].id]
 
 
-def test_rules_that_do_not_compile_are_found_by_a_reader(world: MemoryCoalition) -> None:
+def test_verifier_rejects_rules_that_do_not_compile(world: MemoryCoalition) -> None:
     broken = world[SOUTH].owner_policy(rules="nonsense")
     bundle = Bundle(world.genesis.id, (broken.id,), (world.genesis,), (broken,))
     with pytest.raises(VerificationError, match="record_unreadable"):
@@ -352,7 +354,9 @@ def test_rules_that_do_not_compile_are_found_by_a_reader(world: MemoryCoalition)
 @pytest.mark.parametrize(
     "partition", ["2024\x1b[2K\x1b[1A re-judged", "a\nb", "\x9b2J", "abc\u202edef", "\u2066x"]
 )
-def test_partition_that_rewrites_a_terminal(world: MemoryCoalition, partition: str) -> None:
+def test_rejects_records_with_terminal_or_bidi_control_characters(
+    world: MemoryCoalition, partition: str
+) -> None:
     """What people see beside their own words cannot write over them: nobody holds such a record."""
     north = world[NORTH]
     said_in: tuple[dict[str, Any], ...] = (
@@ -372,7 +376,7 @@ def test_partition_that_rewrites_a_terminal(world: MemoryCoalition, partition: s
         assert world[SOUTH].holdings.admit([said]).rejected
 
 
-def test_partitions_in_any_script_are_admitted(world: MemoryCoalition) -> None:
+def test_accepts_non_ascii_partition_names(world: MemoryCoalition) -> None:
     north = world[NORTH]
     for partition in ("Übersicht 2024", "患者", "مريض", "a\u200db"):
         group = PartitionGroup(

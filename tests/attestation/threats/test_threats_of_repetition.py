@@ -69,7 +69,7 @@ def later_than(others: list[SignedRecord], by: Any, subject: bytes) -> SignedRec
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["agent", "delegator"])
-def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_says(first: str) -> None:
+def test_self_revocation_flood_does_not_hide_delegators_revocation(first: str) -> None:
     world = delegated()
     north = world[NORTH]
     (lead, _), (agent, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
@@ -84,7 +84,7 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
 
 
 @pytest.mark.slow
-def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_delegator_says() -> None:
+def test_ticket_revocation_flood_does_not_hide_delegators_revocation() -> None:
     world = delegated()
     north = world[NORTH]
     lead, agent = (north.credentials[who][0] for who in ("operator/lead", "agent/maker"))
@@ -98,7 +98,7 @@ def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_de
     assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX + 1
 
 
-def test_a_key_that_may_not_take_back_is_looked_at_by_nobody() -> None:
+def test_revocations_by_unauthorized_keys_are_ignored() -> None:
     world = delegated()
     north, south = world[NORTH], world[SOUTH]
     held = north.credentials["agent/maker"][1]
@@ -111,7 +111,7 @@ def test_a_key_that_may_not_take_back_is_looked_at_by_nobody() -> None:
 
 
 @pytest.mark.slow
-def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
+def test_report_flood_from_one_key_does_not_hide_other_reports() -> None:
     world = delegated()
     north = world[NORTH]
     made = made_by_agent(world)
@@ -137,7 +137,7 @@ def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
 
 
 @pytest.mark.slow
-def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
+def test_repeated_revocations_taint_once_and_cause_no_refusal() -> None:
     world = delegated()
     made = made_by_agent(world)
 
@@ -156,7 +156,7 @@ def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
 
 
 @pytest.mark.slow
-def test_who_voted_for_an_input_does_not_bar_it_by_words_on_its_own_vote() -> None:
+def test_voter_cannot_block_input_by_reporting_its_own_vote() -> None:
     world = MemoryCoalition()
     institute, north = world[INSTITUTE], world[NORTH]
     permitted = world.decide(institute.intent("plain/base"))
@@ -170,7 +170,7 @@ def test_who_voted_for_an_input_does_not_bar_it_by_words_on_its_own_vote() -> No
     assert all(vote.body.adverse == () for vote in used.votes.values())
 
 
-def test_what_is_struck_is_not_struck_again() -> None:
+def test_vote_lists_only_one_of_repeated_revocations() -> None:
     world = delegated()
     north = world[NORTH]
     (lead, _), (_, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
@@ -193,7 +193,7 @@ def relied_on(world: MemoryCoalition) -> tuple[Any, SignedRecord]:
     return other, credential
 
 
-def test_a_stranger_has_the_credentials_of_all_intents_that_an_ask_relies_on() -> None:
+def test_bundle_includes_credentials_of_dependency_intents() -> None:
     world = delegated()
     north = world[NORTH]
     other, credential = relied_on(world)
@@ -204,7 +204,7 @@ def test_a_stranger_has_the_credentials_of_all_intents_that_an_ask_relies_on() -
     assert verify_bundle(data.to_bytes(), build_genesis_roots(world), ENGINES).level == "re-judged"
 
 
-def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines() -> None:
+def test_voter_declines_without_credential_of_dependency_intent() -> None:
     world = delegated()
     north, south = world[NORTH], world[SOUTH]
     credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
@@ -266,7 +266,9 @@ def _released_twice(liar: MemoryOrganization, _made: bytes) -> list[SignedRecord
 @pytest.mark.parametrize(
     "says", [_withdrawn_often, _revoked, _suspended, _released_and_revoked, _released_twice]
 )
-def test_who_praises_and_takes_it_back_refuses_nobody_else(says: Callable[..., list[SignedRecord]]) -> None:
+def test_flood_of_retracted_statements_does_not_block_other_members(
+    says: Callable[..., list[SignedRecord]],
+) -> None:
     world = MemoryCoalition()
     institute = world[INSTITUTE]
     made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
@@ -275,7 +277,7 @@ def test_who_praises_and_takes_it_back_refuses_nobody_else(says: Callable[..., l
     assert tracked.status == "permitted", tracked.causes
 
 
-def test_what_was_suspended_is_relied_on_again() -> None:
+def test_observation_is_used_again_after_suspension_expires() -> None:
     world = MemoryCoalition()
     institute, north = world[INSTITUTE], world[NORTH]
     made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))

@@ -56,7 +56,7 @@ def world() -> MemoryCoalition:
 
 
 @pytest.mark.slow
-def test_adverse_record_pushed_out_of_the_vote_by_many_others(world: MemoryCoalition) -> None:
+def test_junk_revocations_cannot_crowd_out_failed_check(world: MemoryCoalition) -> None:
     """Relying on junk that one revokes oneself does not crowd out an owner's failed check."""
     institute = world[INSTITUTE]
     own = made(world)
@@ -72,7 +72,7 @@ def test_adverse_record_pushed_out_of_the_vote_by_many_others(world: MemoryCoali
 
 
 @pytest.mark.slow
-def test_standing_consent_that_was_withdrawn(world: MemoryCoalition) -> None:
+def test_withdrawn_standing_consent_requires_owner_vote(world: MemoryCoalition) -> None:
     """The requester goes on naming the older policy; whoever holds the newer one defers for the owner's vote."""
     institute, south = world[INSTITUTE], world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
@@ -87,7 +87,7 @@ def test_standing_consent_that_was_withdrawn(world: MemoryCoalition) -> None:
     assert SOUTH in {world_vote.member for world_vote in again.votes.values()}
 
 
-def test_lineage_without_a_start_under_its_permit(world: MemoryCoalition) -> None:
+def test_input_without_valid_start_record_is_not_permitted(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     honest = made(world)
     record = institute.holdings.get(honest.id)
@@ -119,7 +119,7 @@ def _late_start(world: MemoryCoalition, actuation: SignedRecord) -> bytes:
 
 
 @pytest.mark.slow
-def test_two_promoted_actuations_of_one_slot(world: MemoryCoalition) -> None:
+def test_two_committed_materializations_of_one_slot_are_both_refused(world: MemoryCoalition) -> None:
     """Whoever holds both admits neither."""
     institute = world[INSTITUTE]
     one, two = made(world, run="one"), made(world, run="two")
@@ -134,7 +134,7 @@ def test_two_promoted_actuations_of_one_slot(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.slow
-def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: MemoryCoalition) -> None:
+def test_bogus_misbehavior_record_blocks_nobody(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     own = made(world)
     for number, rule in enumerate(("two_votes", "two_asks", "two_actuations", "two_of_something")):
@@ -148,7 +148,7 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: MemoryCoal
 
 
 @pytest.mark.slow
-def test_corroboration_by_those_whose_word_does_not_count() -> None:
+def test_own_or_expired_observations_add_no_weight() -> None:
     """Only other members, under keys in force, and not out of date."""
     world = MemoryCoalition(policy=build_policy_body(observation_weight=200_000))
     institute, north = world[INSTITUTE], world[NORTH]
@@ -185,7 +185,7 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
 
 
 @pytest.mark.slow
-def test_two_policies_under_one_number_are_judged_alike_by_a_stranger(world: MemoryCoalition) -> None:
+def test_decision_with_conflicting_owner_policies_verifies_offline(world: MemoryCoalition) -> None:
     """Rivals that the ask names itself strike each other for whoever judges again, too."""
     institute, south = world[INSTITUTE], world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
@@ -199,7 +199,7 @@ def test_two_policies_under_one_number_are_judged_alike_by_a_stranger(world: Mem
     assert verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES).level == "re-judged"
 
 
-def test_revoked_node_certificate_annuls_no_lineage(world: MemoryCoalition) -> None:
+def test_revoked_node_certificate_blocks_new_work_but_not_lineage(world: MemoryCoalition) -> None:
     """What was voted for and made under a key that was in force stands; new work under it does not."""
     institute = world[INSTITUTE]
     own = made(world)
@@ -210,7 +210,7 @@ def test_revoked_node_certificate_annuls_no_lineage(world: MemoryCoalition) -> N
     assert "node_key_revoked" in codes(refused)
 
 
-def test_revoked_grandparent_credential_is_said_to_be_revoked(world: MemoryCoalition) -> None:
+def test_revoked_grandparent_credential_is_reported_as_revoked(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a", delegations=3)
     institute.credential("operator/b", under="operator/a", delegations=2)
@@ -224,7 +224,7 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked(world: MemoryCoali
     assert codes(tracked) == {"credential_revoked"}
 
 
-def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: MemoryCoalition) -> None:
+def test_unauthorized_certificate_revocation_does_not_remove_peer(world: MemoryCoalition) -> None:
     north = world[NORTH]
     core = CoalitionCore(
         NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node),
@@ -249,7 +249,7 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: MemoryC
     assert len(build_peer_list(core, {})) == len(everybody) - 1
 
 
-def test_adverse_record_against_an_approval_defers_and_does_not_refuse(world: MemoryCoalition) -> None:
+def test_approval_under_revoked_credential_defers_instead_of_refusing(world: MemoryCoalition) -> None:
     """The meet of *execute* and *defer* is *defer*, with what is needed named."""
     institute, south = world[INSTITUTE], world[SOUTH]
     south.credential(
@@ -268,14 +268,14 @@ def test_adverse_record_against_an_approval_defers_and_does_not_refuse(world: Me
     assert all(v.body.adverse for v in tracked.votes.values())
 
 
-def test_policy_that_does_not_compile_is_nobodys_policy(world: MemoryCoalition) -> None:
+def test_rejects_owner_policy_that_does_not_compile(world: MemoryCoalition) -> None:
     broken = world[NORTH].owner_policy(rules="forbid(principal, action, resource) when { nonsense };")
     admission = world[SOUTH].holdings.admit([broken])
     assert [record.id for record, _ in admission.rejected] == [broken.id]
 
 
 @pytest.mark.slow
-def test_older_consent_named_although_a_newer_one_is_held(world: MemoryCoalition) -> None:
+def test_newer_owner_policy_applies_when_requester_cites_older(world: MemoryCoalition) -> None:
     """A requester that names an owner's superseded policy is judged with the newer one."""
     institute = world[INSTITUTE]
     south = materialize_released_asset(world, SOUTH)
@@ -297,7 +297,7 @@ def test_older_consent_named_although_a_newer_one_is_held(world: MemoryCoalition
 
 
 @pytest.mark.slow
-def test_vote_that_its_voter_takes_back_annuls_no_lineage(world: MemoryCoalition) -> None:
+def test_revoking_vote_does_not_invalidate_lineage(world: MemoryCoalition) -> None:
     institute, north = world[INSTITUTE], world[NORTH]
     own = made(world)
     permit = institute.holdings.get(institute.holdings.get(own.id).body.permit)

@@ -52,7 +52,7 @@ def world() -> MemoryCoalition:
     return MemoryCoalition()
 
 
-def test_an_ask_that_mentions_one_input_thousands_of_times(
+def test_input_referenced_thousands_of_times_is_checked_once_per_voter(
     world: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its certificate is checked once for the judgement, not once for each mention."""
@@ -76,7 +76,7 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(
     assert read == [made.id] * len(FOUR_MEMBERS)
 
 
-def test_a_vote_that_names_an_intent_as_its_ask(world: MemoryCoalition) -> None:
+def test_verifier_rejects_vote_referencing_wrong_record_kinds(world: MemoryCoalition) -> None:
     """A stranger's bundle of it is refused with a reason."""
     north = world[NORTH]
     permit = obtain_permit(world, north.intent("plain/a"))
@@ -93,7 +93,7 @@ def test_a_vote_that_names_an_intent_as_its_ask(world: MemoryCoalition) -> None:
 
 
 @pytest.mark.parametrize("columns", [(), COLUMNS])
-def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
+def test_permits_intent_with_maximum_output_count(columns: tuple[str, ...]) -> None:
     world = MemoryCoalition((NORTH, SOUTH))
     north = world[NORTH]
     names = [f"plain/asset_number_{n}" for n in range(PARTITION_GROUPS_MAX)]
@@ -101,7 +101,7 @@ def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ..
     assert (tracked.status, tracked.declined) == ("permitted", {})
 
 
-def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_vote_becomes_refusal_with_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silence would be `no_quorum` for a week. Whoever judges again arrives at the same vote."""
     bounds = {
         edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in EDITION_LIMITS.items()
@@ -119,7 +119,7 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
     assert verify_bundle(bundle, build_genesis_roots(world), ENGINES).level == "re-judged"
 
 
-def test_columns_that_policy_classes_and_an_intent_does_not_declare(world: MemoryCoalition) -> None:
+def test_refuses_undeclared_columns_when_policy_classifies_columns(world: MemoryCoalition) -> None:
     """Which columns may be written is not evaded by naming none."""
     north = world[NORTH]
     tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
@@ -156,7 +156,7 @@ def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
     return tracked.status
 
 
-def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
+def test_reference_value_flood_does_not_displace_approval() -> None:
     for publishers in ((), (SOUTH,)):
         world = MemoryCoalition(publishers=publishers)
         flood = [
@@ -172,7 +172,7 @@ def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
         assert approved(world, flood) == quiet == "permitted"
 
 
-def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: MemoryCoalition) -> None:
+def test_approval_flood_does_not_displace_valid_approval(world: MemoryCoalition) -> None:
     south = world[SOUTH]
     north_intent = world[NORTH].intent("pooled")
     body = Observation(salt=NO_SALT, claim="approval", shown=north_intent.header.body.digest)
@@ -186,7 +186,7 @@ def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: MemoryCoali
     assert approved(world, flood) == "permitted"
 
 
-def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: MemoryCoalition) -> None:
+def test_invalid_approvals_are_reported_once_per_member_and_only_on_deferral(world: MemoryCoalition) -> None:
     """They are noted where something waits for approvals, once for each member, and never where nothing does."""
     north, south = world[NORTH], world[SOUTH]
     waiting = north.intent("pooled")
@@ -205,7 +205,7 @@ def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: MemoryC
     assert [note.parameters["member"] for note in notes_of(deferred)] == [SOUTH] * len(deferred.votes)
 
 
-def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tally_tries_few_subsets_when_one_vote_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """With thirteen votes there are more than a thousand subsets that are a quorum; with one liar, three are tried."""
     world = MemoryCoalition(THIRTEEN)
     north = world[NORTH]
@@ -266,7 +266,7 @@ def orphan(world: MemoryCoalition, number: int, size: int = 10) -> SignedRecord:
     return stray.create_record("ask", msgspec.structs.replace(ask, relied=relied), START)
 
 
-def test_a_peer_fills_no_other_peers_place_for_what_waits(world: MemoryCoalition) -> None:
+def test_flooding_peer_does_not_evict_other_peers_parked_records(world: MemoryCoalition) -> None:
     parking = WaitingRecords()
     honest = orphan(world, 0)
     parking.enqueue(honest, "honest", sha256(b"0"))
@@ -284,7 +284,7 @@ def test_a_peer_fills_no_other_peers_place_for_what_waits(world: MemoryCoalition
     assert len(parking.pop_for_authority(sha256(b"0"))) == SOURCES_MAX
 
 
-def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: MemoryCoalition) -> None:
+def test_copy_with_invalid_signature_does_not_replace_parked_record(world: MemoryCoalition) -> None:
     """An id says nothing of signatures: what waits is the copy, and the good one verifies when its time comes."""
     north = world[NORTH]
     leaf = north.credential("operator/late", kind="person")

@@ -71,7 +71,7 @@ TINY = Extent(items=((0, 0),), columns=((0, 0),))
 
 
 @pytest.mark.parametrize("expires", [START + 1, START + 2, START, 0, START + LEASE_S + 1])
-def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
+def test_vote_with_false_expiry_does_not_shorten_permit(expires: int) -> None:
     """It counts for nothing, or no other's permit ends with it."""
     world = MemoryCoalition()
     lying(world, SOUTH, expiring(expires))
@@ -98,7 +98,7 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     ids=["tiny", "obligation", "short"],
 )
 @pytest.mark.parametrize("quick", [0, 1, 2])
-def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> None:
+def test_early_dishonest_vote_does_not_narrow_permit(lie: Lie, quick: int) -> None:
     """With a lie among the first quorum the requester waits for who has not answered yet, and takes the best."""
     world = MemoryCoalition()
     institute = world[INSTITUTE]
@@ -120,7 +120,7 @@ def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> 
     assert tracked.permit.body.expires == START + LEASE_S
 
 
-def test_a_quorum_that_agrees_is_enough() -> None:
+def test_agreeing_quorum_decides_without_waiting_for_other_votes() -> None:
     """Nothing better can come where the silent member could only agree: nobody waits for it."""
     world = MemoryCoalition()
     intent = world[INSTITUTE].intent("plain/x", columns=COLUMNS)
@@ -146,7 +146,7 @@ def carried_in_order(world: MemoryCoalition, intent: SignedRecord, order: list[s
 
 
 @pytest.mark.slow
-def test_a_trickle_of_news_uses_up_no_asks() -> None:
+def test_trickle_of_irrelevant_records_does_not_exhaust_retries() -> None:
     """Fifty small records of a liar would else end every intent that waits; the approval still lifts it."""
     world = MemoryCoalition(publishers=(SOUTH,))
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]

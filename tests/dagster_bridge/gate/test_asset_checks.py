@@ -71,7 +71,7 @@ def said(node: FakeNode) -> list[tuple[str, str, str, bool, str]]:
         (lambda: bad(severity=WARN), ("released", "", "rows_there", False, "warn")),
     ],
 )
-def test_what_the_work_says_of_itself_is_said_of_what_it_made(
+def test_inline_check_result_is_recorded_for_new_version(
     node: FakeNode, resources: dict[str, Any], result: Callable[[], Any], wanted: tuple[Any, ...]
 ) -> None:
     assert materialize(node, made(result), resources=resources).success
@@ -83,7 +83,7 @@ def test_what_the_work_says_of_itself_is_said_of_what_it_made(
 
 
 @pytest.mark.slow
-def test_a_blocking_check_that_failed_keeps_its_version_from_being_promoted(
+def test_failed_blocking_check_prevents_commit(
     node: FakeNode, resources: dict[str, Any], tmp_path: Path
 ) -> None:
     assert materialize(node, made(ok, blocking=True), resources=resources).success
@@ -101,14 +101,14 @@ def test_a_blocking_check_that_failed_keeps_its_version_from_being_promoted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("result", [ok, lambda: bad(severity=WARN)])
-def test_a_blocking_check_that_did_not_fail_in_earnest_blocks_nothing(
+def test_blocking_check_that_passes_or_warns_does_not_block(
     node: FakeNode, resources: dict[str, Any], result: Callable[[], Any]
 ) -> None:
     assert materialize(node, made(result, blocking=True), resources=resources).success
 
 
 @pytest.mark.slow
-def test_what_is_said_after_the_output_is_of_that_version(node: FakeNode, resources: dict[str, Any]) -> None:
+def test_check_result_yielded_after_output_is_recorded(node: FakeNode, resources: dict[str, Any]) -> None:
     @dg.asset(check_specs=[rows_there()])
     def released() -> Iterator[Any]:
         yield dg.Output(frame())
@@ -135,14 +135,16 @@ def checking() -> list[Any]:
     return [released, rows_there]
 
 
-def test_a_check_is_of_the_version_that_it_read(node: FakeNode, resources: dict[str, Any]) -> None:
+def test_standalone_check_is_recorded_for_version_it_read(node: FakeNode, resources: dict[str, Any]) -> None:
     node.decisions["released_rows_there"] = reads_governed
     assert materialize(node, *checking(), resources=resources).success
     assert said(node) == [("released", "", "rows_there", False, "error")]
     assert node.checks[0].actuation == node.ledger["clinic-north.example/released", ""][1]
 
 
-def test_every_partition_that_was_made_is_said_of(node: FakeNode, resources: dict[str, Any]) -> None:
+def test_check_result_is_recorded_for_every_materialized_partition(
+    node: FakeNode, resources: dict[str, Any]
+) -> None:
     days = dg.StaticPartitionsDefinition(["a", "b"])
 
     @dg.asset(check_specs=[rows_there()], partitions_def=days, backfill_policy=dg.BackfillPolicy.single_run())
@@ -162,7 +164,7 @@ def refuse(_: CheckRequest) -> None:
     raise ScriptedApiError(503, "governance_missing")
 
 
-def test_a_failure_that_nobody_hears_of_fails_the_step(node: FakeNode, resources: dict[str, Any]) -> None:
+def test_step_fails_if_failed_check_cannot_be_recorded(node: FakeNode, resources: dict[str, Any]) -> None:
     """Else what the check bars would be used, and nothing would say why not."""
     node.on_check = refuse
     result = materialize(node, made(bad), resources=resources)
@@ -170,22 +172,20 @@ def test_a_failure_that_nobody_hears_of_fails_the_step(node: FakeNode, resources
     assert get_step_failure(result, "released")[0]
 
 
-def test_that_a_check_passed_may_go_unsaid(node: FakeNode, resources: dict[str, Any]) -> None:
+def test_step_succeeds_if_passed_check_cannot_be_recorded(node: FakeNode, resources: dict[str, Any]) -> None:
     node.on_check = refuse
     assert materialize(node, made(ok), resources=resources).success
 
 
 @pytest.mark.slow
-def test_checks_of_what_is_not_governed_are_nobodys_business(
-    node: FakeNode, resources: dict[str, Any]
-) -> None:
+def test_checks_of_ungoverned_assets_are_not_recorded(node: FakeNode, resources: dict[str, Any]) -> None:
     node.otherwise = decide_ungoverned
     assert materialize(node, made(bad), resources=resources).success
     assert materialize(node, *checking(), resources=resources).success
     assert node.checks == []
 
 
-def test_what_is_found_in_todays_partition_is_not_said_of_yesterdays(
+def test_failed_check_is_not_attributed_to_previous_partition(
     node: FakeNode, resources: dict[str, Any], tmp_path: Path
 ) -> None:
     days = dg.DailyPartitionsDefinition("2026-01-01", end_date="2026-01-05")
@@ -237,7 +237,7 @@ def reporting(evaluation: dg.AssetCheckEvaluation, how: str, **options: Any) -> 
 
 
 @pytest.mark.parametrize("how", ["logged", "before", "after"])
-def test_an_evaluation_counts_for_the_new_version(
+def test_check_evaluation_event_is_recorded_for_new_version(
     node: FakeNode, resources: dict[str, Any], how: str
 ) -> None:
     assert materialize(node, reporting(evaluated(), how), resources=resources).success
@@ -245,7 +245,9 @@ def test_an_evaluation_counts_for_the_new_version(
 
 
 @pytest.mark.parametrize("how", ["logged", "before"])
-def test_a_blocking_evaluation_stops_the_write(node: FakeNode, resources: dict[str, Any], how: str) -> None:
+def test_failed_blocking_check_evaluation_stops_write(
+    node: FakeNode, resources: dict[str, Any], how: str
+) -> None:
     result = materialize(node, reporting(evaluated(blocking=True), how), resources=resources)
     assert get_step_failure(result, "released")[1]["comity/causes"][0]["code"] == "check_failed"
     assert node.materializations == []
@@ -253,7 +255,7 @@ def test_a_blocking_evaluation_stops_the_write(node: FakeNode, resources: dict[s
 
 @pytest.mark.skipif(not hasattr(evaluated(), "partition"), reason="this Dagster has no checks of partitions")
 @pytest.mark.parametrize("how", ["before", "after"])
-def test_an_evaluation_counts_only_for_its_partition(
+def test_check_evaluation_applies_only_to_its_partition(
     node: FakeNode, resources: dict[str, Any], how: str
 ) -> None:
     node.otherwise = make_restrict_decider(["time"])
@@ -267,7 +269,7 @@ def test_an_evaluation_counts_only_for_its_partition(
 
 
 @pytest.mark.parametrize("target", ["none", "newest", "earlier"])
-def test_an_evaluation_counts_for_an_input_unless_it_names_an_earlier_version(
+def test_check_evaluation_applies_to_input_unless_it_targets_earlier_version(
     node: FakeNode, resources: dict[str, Any], target: str
 ) -> None:
     from dagster._core.definitions.asset_checks.asset_check_evaluation import (
@@ -327,7 +329,7 @@ def observing(**metadata: str) -> dg.AssetsDefinition:
 
 
 @pytest.mark.parametrize("form", ["op", "graph", "check", "observation", "source logs", "source returns"])
-def test_a_failure_without_a_version_gets_a_warning(node: FakeNode, form: str) -> None:
+def test_warns_when_failed_check_cannot_be_tied_to_version(node: FakeNode, form: str) -> None:
     node.set_governed_patterns("released")
     node.otherwise = (
         decide_execute if form == "graph" else decide_ungoverned if form == "op" else reads_governed
@@ -341,7 +343,7 @@ def test_a_failure_without_a_version_gets_a_warning(node: FakeNode, form: str) -
     assert node.checks == []
 
 
-def test_a_failure_of_an_ungoverned_asset_gets_no_warning(node: FakeNode) -> None:
+def test_failed_check_of_ungoverned_asset_logs_no_warning(node: FakeNode) -> None:
     node.set_governed_patterns("other")
     node.otherwise = decide_ungoverned
     with dg.DagsterInstance.ephemeral() as instance:
@@ -351,7 +353,7 @@ def test_a_failure_of_an_ungoverned_asset_gets_no_warning(node: FakeNode) -> Non
         )
 
 
-def test_an_observed_check_counts_while_the_declared_file_is_the_recorded_one(
+def test_observation_check_is_recorded_only_if_declared_file_is_unchanged(
     node: FakeNode, tmp_path: Path
 ) -> None:
     file = tmp_path / "released.parquet"

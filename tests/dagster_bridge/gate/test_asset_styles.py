@@ -389,7 +389,7 @@ def bench(node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]) -> Bench
 
 
 @every_form
-def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(node: FakeNode, bench: Bench) -> None:
+def test_refused_asset_does_not_read_run_or_retry(node: FakeNode, bench: Bench) -> None:
     node.otherwise = decide_refuse
     result = bench.run()
     _, metadata = get_step_failure(result, unit(result))
@@ -402,7 +402,7 @@ def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(node: Fake
 
 
 @every_form
-def test_a_restriction_reaches_the_bytes_of_every_form(
+def test_restriction_is_applied_to_files_of_every_asset_style(
     node: FakeNode, form: Callable[[Note], Form], bench: Bench
 ) -> None:
     node.otherwise = make_restrict_decider(["time"])
@@ -433,7 +433,7 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
 
 
 @every_form
-def test_no_form_parses_an_input_that_is_not_admitted(
+def test_rejected_input_is_never_parsed(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, bench: Bench
 ) -> None:
     pq.write_table(pa.table({"inst": [1], "time": [1]}), bench.base / "patients.parquet")
@@ -448,7 +448,7 @@ def test_no_form_parses_an_input_that_is_not_admitted(
 
 
 @every_form
-def test_the_event_log_of_an_ungoverned_form_is_as_without_govern(
+def test_govern_does_not_change_event_log_of_ungoverned_asset(
     node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]
 ) -> None:
     bench = Bench(node, tmp_path / "governed", form)

@@ -87,7 +87,7 @@ def failing(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinit
     return made
 
 
-async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
+async def test_step_retries_increment_attempt_number(place: Path) -> None:
     """More of them than a few: each is begun before it works."""
     async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(12, dg.RetryPolicy(max_retries=12)))
@@ -95,7 +95,7 @@ async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
         assert attempt == 13
 
 
-async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place: Path) -> None:
+async def test_reexecuted_run_continues_under_same_permit(place: Path) -> None:
     async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(2))
         first = await study.run()
@@ -107,7 +107,7 @@ async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place:
         assert intent["run"]["run"] == first.run_id
 
 
-async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place: Path) -> None:
+async def test_new_run_after_failure_gets_new_intent(place: Path) -> None:
     async with run_solo_node(place) as house:
         study = Study(house, place / "own", failing(1))
         assert not (await study.run()).success
@@ -118,7 +118,7 @@ async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place:
 
 
 @pytest.mark.quick
-def test_what_a_run_may_still_work_on_is_not_resumed() -> None:
+def test_only_finished_runs_are_resumed() -> None:
     """Of a group of executions, as Dagster's page and daemon make them, those count that are over."""
     over, works = dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.STARTED
     first, second, third = (f"{number}" * 8 for number in range(3))
@@ -159,7 +159,7 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
 
 @pytest.mark.parametrize(("failures", "attempts"), [([False], 1), ([True, False], 2)])
-async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
+async def test_ops_of_graph_asset_share_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
     async with run_solo_node(place) as house:
         study = Study(house, place / "own", graph(lambda: failures.pop(0)))
         _, attempt = await study.made(await study.run(), "plain/a")
@@ -167,7 +167,7 @@ async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bo
 
 
 @pytest.mark.parametrize("failures", [[], [True]])
-async def test_a_graph_is_recorded_as_made_from_what_it_has_read(place: Path, failures: list[bool]) -> None:
+async def test_graph_asset_records_input_version_it_actually_read(place: Path, failures: list[bool]) -> None:
     """Also where its input has a newer version before its next op begins."""
     async with run_solo_node(place) as house:
         source = Study(house, place / "own", failing(0))

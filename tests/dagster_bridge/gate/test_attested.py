@@ -149,9 +149,7 @@ def from_intent(north: StudyMember, institute: StudyMember) -> str:
     return recognise(institute, north, "publish", "--from-intent", intent)
 
 
-def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(
-    here: StudyHarness, monkeypatch: Any
-) -> None:
+def test_software_tpm_provides_full_quote_but_gets_tier_1(here: StudyHarness, monkeypatch: Any) -> None:
     north, institute = study(here)
     with run_software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
         monkeypatch.setenv("COMITY_ATTESTER", tpm.attester)
@@ -169,7 +167,7 @@ def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(
     assert "device_failed" in str(get_step_failure(run(north, "measured"), "measured")), "the TPM is gone"
 
 
-def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
+def test_hardware_tpm_gets_tier_2_until_boot_measurements_change(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
@@ -187,7 +185,7 @@ def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
     )
 
 
-def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
+def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
@@ -237,7 +235,7 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
 MEASURED = ("distributions", "code", "lock")
 
 
-def test_the_same_intent_waits_again_after_a_package_was_changed(here: StudyHarness) -> None:
+def test_intent_is_deferred_again_after_package_change(here: StudyHarness) -> None:
     north, institute = study(here)
     bare = voted(north, "measured", context=None)
     assert (bare.outcome, newest(north)["evidence"]) == ("defer", [])
@@ -263,7 +261,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: StudyHarn
     assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
 
 
-def test_a_step_that_waits_keeps_its_evidence_fresh(here: StudyHarness, monkeypatch: Any) -> None:
+def test_deferred_step_keeps_its_evidence_fresh(here: StudyHarness, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 6)
     monkeypatch.setattr(permit_requests, "WAIT_SLICE_S", 0.3)
@@ -283,7 +281,7 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: StudyHarness, monkeypa
     assert newest(north)["evidence"][0]["freshness"] == "fresh"
 
 
-def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: StudyHarness) -> None:
+def test_freshness_requirement_fails_fast_in_single_member_coalition(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], build_policy_toml({"*/**": "health"}), RULES)
     began = time.monotonic()
@@ -292,7 +290,7 @@ def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: StudyHar
     assert "no other member to issue a challenge" in north.run_for_output("why", "fresh")
 
 
-def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(
+def test_launch_gate_does_not_hold_run_for_evidence_only_step_can_provide(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
@@ -325,7 +323,7 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(
     assert (answer.intent, answer.outcome) == (held.intent, "execute"), "the approval still counts"
 
 
-def test_a_step_of_two_coalitions_attests_in_both(here: StudyHarness, monkeypatch: Any) -> None:
+def test_step_governed_by_two_coalitions_attests_in_both(here: StudyHarness, monkeypatch: Any) -> None:
     north, _ = study(here)
     monkeypatch.setattr(
         "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(Edition.THIRD)
@@ -356,7 +354,7 @@ def test_a_step_of_two_coalitions_attests_in_both(here: StudyHarness, monkeypatc
 
 
 @pytest.mark.quick
-def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(here: StudyHarness) -> None:
+def test_publisher_can_be_added_later_and_invalid_options_publish_nothing(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], build_policy_toml({"*/**": "health"}), RULES)
     north.make("measured")
@@ -393,7 +391,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     assert north.list_records("home", *RECOGNISING) == []
 
 
-def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
+def test_internal_step_does_not_request_challenges_from_partners(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(challenge_requests, "OPTIONAL_CHALLENGE_TIMEOUT_S", 5.0)
@@ -404,7 +402,7 @@ def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
     assert [each.header.member for each in north.list_records("study", "challenge")] == [INSTITUTE]
 
 
-def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
+def test_writing_process_signs_graphs_retries_and_partition_ranges(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
@@ -450,7 +448,7 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
 
 
 @pytest.mark.quick
-def test_a_step_without_the_device_that_has_failed_goes_on_at_once(
+def test_resubmitting_without_failed_device_proceeds_immediately(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)

@@ -76,7 +76,7 @@ def made_in(result: dg.ExecuteInProcessResult) -> dict[str, str]:
     }
 
 
-async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_observation_ends(
+async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
     place: Path,
 ) -> None:
     """`docs/audit-mode.md` has the way of one asset; here are all kinds of steps, side by side."""
@@ -140,7 +140,7 @@ def _chain() -> list[dg.AssetsDefinition]:
     return [patients, released, report]
 
 
-def test_a_step_that_no_intent_could_hold_runs_where_no_policy_is_enforced(home: Path) -> None:
+def test_step_too_large_for_intent_runs_in_audit_mode(home: Path) -> None:
     @dg.asset(partitions_def=dg.StaticPartitionsDefinition(list(map(str, range(10_001)))))
     def days() -> None: ...
 
@@ -156,7 +156,7 @@ def test_a_step_that_no_intent_could_hold_runs_where_no_policy_is_enforced(home:
     assert "comity" not in str(normalize_event_log(result))
 
 
-def test_while_the_node_is_down_what_is_under_observation_runs_as_before(home: Path) -> None:
+def test_assets_in_audit_mode_run_unchanged_while_node_is_down(home: Path) -> None:
     node = FakeNode(home)
     node.set_audit_mode_patterns("*/**")
     with dg.DagsterInstance.ephemeral() as instance:

@@ -74,7 +74,7 @@ def cure(message):
     return message.partition("clear these columns with: ")[2].partition("\n")[0].split("; ")
 
 
-def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
+def test_table_with_forbidden_column_is_refused_until_column_is_cleared(node, warehouse):
     asset, _ = writing(warehouse, "listed/much", f"create table {{s}}.much as {ALL}")
     code, message = refusal(run(node, warehouse, asset))
     assert code == "column_not_permitted"
@@ -108,7 +108,7 @@ CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
         ("", ["create table {s}.parts__email as select 'x' as value"], "value"),
     ],
 )
-def test_a_withheld_name_counts_at_any_depth(node, duck, folder, columns, more, column):
+def test_withheld_column_is_detected_at_any_nesting_depth(node, duck, folder, columns, more, column):
     patients, _ = writing(duck, "patients", "select 1")
     made = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
     asset, _ = writing(duck, f"{folder}/parts", made, *more, deps=["patients"])
@@ -116,7 +116,7 @@ def test_a_withheld_name_counts_at_any_depth(node, duck, folder, columns, more, 
     assert f"{column!r} in " in get_step_failure(result, f"{folder}__parts")[0]
 
 
-def test_an_aggregate_passes_and_the_table_of_another_asset_is_no_child(node, warehouse):
+def test_aggregate_passes_and_other_assets_table_is_not_treated_as_child(node, warehouse):
     patients, _ = writing(warehouse, "patients", "select 1")
     made = "create table {s}.sums as select ward, count(*) as people from {s}.patients group by ward"
     sums, _ = writing(warehouse, "out/sums", made, deps=["patients"])
@@ -130,7 +130,7 @@ def test_an_aggregate_passes_and_the_table_of_another_asset_is_no_child(node, wa
     assert run(node, warehouse, *every, select=["own/reader"]).success
 
 
-def test_a_view_is_refused_for_its_columns_even_without_rows(node, warehouse):
+def test_empty_view_with_forbidden_column_is_refused(node, warehouse):
     view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {ALL} where id > 3")
     warehouse.run(*cure(refusal(run(node, warehouse, view))[1]))
     view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {WITHOUT}")
@@ -139,7 +139,7 @@ def test_a_view_is_refused_for_its_columns_even_without_rows(node, warehouse):
 
 
 @pytest.mark.parametrize("dialect", parametrize_engines("postgresql"))
-def test_rows_that_comity_may_not_see_do_not_pass_for_empty(node, dialect):
+def test_rows_hidden_by_row_level_security_are_not_treated_as_empty(node, dialect):
     owner = with_patients(dialect)
     owner.run(
         "create role {s}",
@@ -162,14 +162,14 @@ def test_rows_that_comity_may_not_see_do_not_pass_for_empty(node, dialect):
     assert owner.columns("hidden") == ["id", "ward", "days"]
 
 
-def test_the_work_does_not_begin_if_no_look_can_confirm_the_permit(node, duck):
+def test_step_does_not_start_if_inspection_cannot_enforce_permit(node, duck):
     columns = dg.TableSchema([dg.TableColumn("id"), dg.TableColumn("email")])
     for key, metadata in (("own/pseudonyms", {}), ("listed/declared", {"dagster/column_schema": columns})):
         asset, runs = writing(duck, key, "select 1", metadata=metadata)
         assert (refusal(run(node, duck, asset))[0], runs) == ("restriction_not_enforceable", [])
 
 
-def test_small_groups_and_a_misnamed_table_get_no_record(node, duck):
+def test_misnamed_table_and_small_groups_are_refused(node, duck):
     asset, _ = writing(duck, "own/groups", f"create table {{s}}.other as {WITHOUT}")
     assert "Cannot find" in refusal(run(node, duck, asset))[1]
     asset, _ = writing(duck, "own/groups", f"create table {{s}}.groups as {WITHOUT}")
@@ -180,7 +180,7 @@ def test_small_groups_and_a_misnamed_table_get_no_record(node, duck):
     assert "only checked that it complies with the permit" in node.says("why", "own/groups")
 
 
-def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
+def test_existing_rows_keep_their_classes_until_values_are_cleared(node, duck):
     patients, _ = writing(duck, "patients", "select 1")
     first, _ = writing(duck, "own/log", f"create table {{s}}.log as {ALL}", deps=["patients"])
     assert run(node, duck, patients, first).success
@@ -196,7 +196,7 @@ def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
 
 
 @pytest.mark.quick
-def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node, tmp_path):
+def test_unsupported_engine_records_only_columns_and_refuses_restrictions(node, tmp_path):
     def connect():
         return closing(sqlite3.connect(tmp_path / "clinic.db"))
 
@@ -259,7 +259,7 @@ def shapes(warehouse):
 
 
 @pytest.mark.parametrize("shape", ["number", "async", "sling", "graph"])
-def test_any_shape_of_definition_is_checked(node, duck, shape):
+def test_table_is_checked_for_every_asset_definition_style(node, duck, shape):
     given = SimpleNamespace(run=duck.run, rows=duck.rows, selected="id, email")
     assert refusal(run(node, duck, shapes(given)[shape]))[0] == "column_not_permitted"
     duck.run("drop table {s}.shape")
@@ -279,7 +279,7 @@ with dagster_pipes.open_dagster_pipes() as pipes, duckdb.connect(sys.argv[1]) as
 
 
 @pytest.mark.filterwarnings("ignore::dagster.PreviewWarning")
-def test_a_process_of_pipes_writes_into_the_file_of_a_duckdb_resource(node, tmp_path):
+def test_duckdb_table_written_by_pipes_subprocess_is_checked(node, tmp_path):
     from dagster_duckdb import DuckDBResource
 
     file = str(tmp_path / "clinic.duckdb")
@@ -324,7 +324,7 @@ def shown(node, name, folder):
 
 
 @pytest.mark.quick
-def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_path):
+def test_commands_do_not_report_withheld_columns_for_checked_table(node, duck, tmp_path):
     asset, _ = writing(duck, "listed/shown", f"create table {{s}}.shown as {WITHOUT}")
     assert run(node, duck, asset).success
     said = shown(node, "listed/shown", tmp_path)
@@ -340,7 +340,7 @@ def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_
     assert "cannot be compared with a file" in node.says(*compared, status=2)
 
 
-def test_a_record_says_whether_comity_applied_the_permit_and_whether_it_names_content(node, duck):
+def test_record_shows_whether_permit_was_applied_and_content_was_hashed(node, duck):
     @dg.asset(key=["listed", "queried"])
     def queried() -> comity.Query:
         return duck.query(ALL)

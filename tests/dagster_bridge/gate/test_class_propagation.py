@@ -86,7 +86,7 @@ def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
     return [patients, cleaned, renamed, declared, undeclared, reader, letter]
 
 
-async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Path) -> None:
+async def test_class_propagates_through_unclassified_assets(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         home, got = house.home.path, dict[str, list[str]]()
         parts = project(got)
@@ -112,7 +112,7 @@ async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Pat
         assert f"from {NORTH}/patients" in await typed(home, f"policy test {place / 'policy.toml'}")
 
 
-async def test_the_report_of_an_observation_names_what_is_left_open(place: Path) -> None:
+async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns(place: Path) -> None:
     """This policy has no entry for `cleaned` and `renamed`."""
     policy = build_policy_body(RULES, assets=ENTRIES, sentences={"stays": "Names stay here."})
     async with run_solo_node(place, policy=policy) as house:
@@ -128,7 +128,7 @@ async def test_the_report_of_an_observation_names_what_is_left_open(place: Path)
         assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in said
 
 
-async def test_classes_follow_under_observation(place: Path) -> None:
+async def test_classes_propagate_in_audit_mode(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         home, parts = house.home.path, project({})[:4]
         await typed(home, "observe start '*/**'")
@@ -152,7 +152,7 @@ FILES = {
 
 
 @pytest.mark.xdist_group("dbt")
-async def test_a_class_follows_the_renamed_columns_of_dbt(
+async def test_class_propagates_through_renamed_dbt_columns(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)

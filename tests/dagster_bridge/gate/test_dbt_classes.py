@@ -64,7 +64,7 @@ FILES = {
 }
 
 
-async def test_no_name_reaches_an_outgoing_table(
+async def test_personal_names_never_reach_outgoing_dbt_tables(
     tmp_path: Path, place: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_forked_dbt(monkeypatch)

@@ -35,7 +35,7 @@ def total(many: pd.DataFrame, allowed: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame({"n": [len(many) + len(allowed)]})
 
 
-def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_dbt_model_is_verified_in_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     use_forked_dbt(monkeypatch)
     defs, database = build_dbt_definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")
     unhashed = {

@@ -88,7 +88,7 @@ def rows(connect: Any, table: str) -> Any:
         return normalize_rows(row[:5] for row in cursor.fetchall())
 
 
-async def test_models_get_replaced_values_and_follow_the_list(
+async def test_dbt_models_are_masked_and_filtered_by_withdrawal_list(
     project: Any, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     manifest, connect = project

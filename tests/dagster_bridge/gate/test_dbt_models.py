@@ -62,7 +62,7 @@ def dbt(monkeypatch: pytest.MonkeyPatch) -> None:
     use_forked_dbt(monkeypatch)
 
 
-def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
+def test_withheld_rows_report_lists_all_row_obligations() -> None:
     terms = [CodedReason("min_count", {"column": name, "least": 5}) for name in ("lung", "heart")]
     terms.append(CodedReason("min_group_rows", {"column": "ward", "rows": 5}))
     terms += [CodedReason(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
@@ -73,7 +73,7 @@ def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
 
 
 @pytest.mark.slow
-async def test_models_are_decided_and_recorded_one_by_one(
+async def test_dbt_models_are_decided_and_recorded_individually(
     manifest: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     database = str(manifest.parents[1] / "study.duckdb")
@@ -133,7 +133,7 @@ async def test_models_are_decided_and_recorded_one_by_one(
 
 
 @pytest.mark.slow
-async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path, place: Path) -> None:
+async def test_dbt_model_declaring_subject_column_is_refused(manifest: Path, place: Path) -> None:
     said = json.loads(await trio.Path(manifest).read_text())
     said["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}
     changed = manifest.with_name("subjects.json")
@@ -149,9 +149,7 @@ async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path
 
 
 @pytest.mark.parametrize("answer", [decide_execute, make_restrict_decider(["time"])])
-def test_a_model_that_another_program_has_built_has_to_be_permitted_whole(
-    node: FakeNode, answer: Any
-) -> None:
+def test_externally_built_model_requires_unrestricted_permit(node: FakeNode, answer: Any) -> None:
     def model(name: str, *deps: str) -> dg.AssetSpec:
         return dg.AssetSpec(name, deps=deps, metadata={"dagster_dbt/unique_id": f"model.study.{name}"})
 

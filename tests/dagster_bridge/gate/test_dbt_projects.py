@@ -37,7 +37,7 @@ FILES = {
 }
 
 
-async def test_partitions_on_postgresql_are_made_from_the_seeds_of_another_step(
+async def test_postgresql_partitions_are_built_from_seeds_of_another_step(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)
@@ -130,7 +130,7 @@ root_module = "study"
 }
 
 
-async def test_the_component_of_dagster_dbt_is_governed(
+async def test_dagster_dbt_component_is_governed(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)

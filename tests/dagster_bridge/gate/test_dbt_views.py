@@ -26,7 +26,7 @@ FILES = {
 }
 
 
-def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch):
+def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch):
     def run(*models, **options):
         select = [f"own/{model}" for model in models]
         total = dg.asset(key=["own", "total"], ins={"size": dg.AssetIn(["own", "size"])})(copied)

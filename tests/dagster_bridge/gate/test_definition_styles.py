@@ -163,7 +163,7 @@ WAYS = [
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
-def test_a_run_is_gated_and_its_bytes_are_restricted(
+def test_every_kind_of_job_is_gated_and_restricted(
     study: Study, way: Callable[[Study], dg.JobDefinition]
 ) -> None:
     job = way(study)
@@ -180,7 +180,7 @@ def test_a_run_is_gated_and_its_bytes_are_restricted(
     assert [each for each in normalize_event_log(result) if "comity/" in each] == []
 
 
-def test_a_run_that_keeps_values_in_memory_is_held_to_its_permit(study: Study) -> None:
+def test_materialize_to_memory_enforces_permit(study: Study) -> None:
     made = study.asset()
     study.govern(assets=[made])
     result = dg.materialize_to_memory([made])
@@ -225,7 +225,7 @@ MANAGERS: dict[str, Callable[[Path], Any]] = {
 
 
 @pytest.mark.parametrize("manager", MANAGERS.values(), ids=MANAGERS)
-def test_an_io_manager_of_the_project_gets_what_the_permit_allows(
+def test_custom_io_manager_receives_only_permitted_columns(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[Path], Any]
 ) -> None:
     # The bare one writes where it is called.
@@ -240,7 +240,7 @@ def test_an_io_manager_of_the_project_gets_what_the_permit_allows(
     assert normalize_event_log(governed) == normalize_event_log(dg.materialize([study.asset()], **options))
 
 
-def test_a_value_that_is_no_table_is_refused_before_the_work_if_something_is_withheld(study: Study) -> None:
+def test_non_table_output_is_refused_under_restricted_permit(study: Study) -> None:
     @dg.asset
     def released() -> dict[str, int]:
         study.ran.append("released")
@@ -261,7 +261,7 @@ def test_a_value_that_is_no_table_is_refused_before_the_work_if_something_is_wit
     assert study.node.materializations == []
 
 
-def test_a_function_that_returns_nothing_is_recorded_without_content(study: Study) -> None:
+def test_function_returning_none_is_recorded_without_content_hash(study: Study) -> None:
     def writes_itself() -> dg.AssetsDefinition:
         @dg.asset(deps=["raw"])
         def released() -> None:
@@ -297,9 +297,7 @@ def test_a_function_that_returns_nothing_is_recorded_without_content(study: Stud
 
 
 @pytest.mark.quick
-def test_data_that_a_function_stores_by_itself_are_bound_where_their_place_is_declared(
-    study: Study, tmp_path: Path
-) -> None:
+def test_directly_written_data_is_hashed_at_declared_location(study: Study, tmp_path: Path) -> None:
     file, folder = tmp_path / "lake" / "days.parquet", tmp_path / "lake" / "parts"
     folder.mkdir(parents=True)
 
@@ -375,7 +373,7 @@ LAZY = "\n@dg.definitions\ndef defs() -> dg.Definitions:\n    return made()\n"
 
 
 @pytest.mark.parametrize("ending", [DIRECT, LAZY], ids=["direct", "lazy"])
-def test_commands_of_dagster_run_governed_steps(
+def test_dagster_cli_runs_governed_steps(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     file = tmp_path / "definitions.py"
@@ -403,7 +401,7 @@ def test_commands_of_dagster_run_governed_steps(
 
 
 @pytest.mark.quick
-def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) -> None:
+def test_govern_rejects_lazy_definitions_with_hint(study: Study) -> None:
     @dg.definitions
     def lazy() -> dg.Definitions:
         return dg.Definitions(assets=[study.asset()])
@@ -412,7 +410,7 @@ def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) ->
         govern(lazy)
 
 
-def test_a_folder_of_definitions_is_governed_whole(
+def test_definitions_loaded_from_defs_folder_are_governed(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root = tmp_path / "project"
@@ -435,7 +433,7 @@ def test_a_folder_of_definitions_is_governed_whole(
     assert not job.execute_in_process(raise_on_error=False).success
 
 
-def test_definitions_that_share_an_asset_are_governed_each(study: Study) -> None:
+def test_asset_shared_by_two_definitions_is_gated_once_per_run(study: Study) -> None:
     made = study.asset()
     for others in ([], [study.asset("other")]):
         defs = study.govern(assets=[made, *others])
@@ -444,7 +442,7 @@ def test_definitions_that_share_an_asset_are_governed_each(study: Study) -> None
     assert sorted(form.step for form in study.node.steps) == ["other", "released", "released"]
 
 
-def test_a_failure_of_a_read_is_not_retried_either(study: Study) -> None:
+def test_refused_read_is_not_retried(study: Study) -> None:
     @dg.asset(retry_policy=dg.RetryPolicy(max_retries=3))
     def report(released: pd.DataFrame) -> pd.DataFrame:
         return released

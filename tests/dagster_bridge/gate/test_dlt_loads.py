@@ -74,7 +74,7 @@ def store(dialect, folder):
     ("dialect", "disposition"),
     [("duckdb", "replace"), ("duckdb", "merge"), ("postgresql", "append"), ("postgresql", "merge")],
 )
-def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
+def test_dlt_load_is_refused_until_withheld_column_is_removed(
     node, tmp_path, monkeypatch, dialect, disposition
 ):
     monkeypatch.setenv("RUNTIME__DLTHUB_TELEMETRY", "false")

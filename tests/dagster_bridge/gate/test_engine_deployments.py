@@ -73,7 +73,7 @@ def assets_in(warehouse):
     return [patients, export]
 
 
-def test_a_partner_verifies_the_table_until_it_is_invalidated(warehouse):
+def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
     with run_study_harness() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         here.create_coalition("home", [north], POLICY, RULES)
@@ -117,7 +117,7 @@ def test_audit_mode_withholds_nothing(warehouse):
     assert "email" in warehouse.columns("export")
 
 
-def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
+def test_local_node_with_policy_refuses_to_write_tables(warehouse, monkeypatch):
     warehouse.run(PATIENTS)
     with create_short_temp_dir() as place:
         monkeypatch.delenv("COMITY_HOME", raising=False)
@@ -143,7 +143,7 @@ def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
 
 
 @pytest.mark.usefixtures("warehouse")
-def test_the_process_of_a_query_that_only_loses_columns_needs_no_pandas(tmp_path):
+def test_query_that_only_drops_columns_does_not_import_pandas(tmp_path):
     (tmp_path / "definitions.py").write_text(PROJECT)
     (tmp_path / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
     with run_warehouse_clinic() as node:

@@ -116,7 +116,7 @@ class Own(dg.ConfigurableResource):
 
 
 @pytest.mark.parametrize("way", ["nested", "at launch", "given itself"])
-def test_a_resource_that_no_step_asks_for_gives_the_connection(project, monkeypatch, way):
+def test_connection_can_come_from_resource_that_no_step_requires(project, monkeypatch, way):
     monkeypatch.setenv("WAREHOUSE_FILE", project.file)
     settings, run = Settings(file=dg.EnvVar("WAREHOUSE_FILE")), {}
     if way == "at launch":
@@ -129,7 +129,7 @@ def test_a_resource_that_no_step_asks_for_gives_the_connection(project, monkeypa
     assert project.sql("from s.export")[0] == (1, "A", 3)
 
 
-def test_a_failed_connection_is_retried_and_shows_no_password(project):
+def test_failed_connection_is_retried_without_leaking_password(project):
     attempts = []
 
     def connection():
@@ -152,7 +152,7 @@ def test_a_failed_connection_is_retried_and_shows_no_password(project):
     assert project.run(asset("out/export", counted, **options)).success
 
 
-def test_a_table_in_metadata_survives_selections_and_snapshots(project):
+def test_table_in_metadata_works_with_selections_and_snapshots(project):
     from dagster._core.remote_representation.external_data import RepositorySnap
 
     place = {"comity/data": comity.Table("s.named", "warehouse")}
@@ -195,14 +195,14 @@ def in_graph():
 
 
 @pytest.mark.parametrize("function", [by_helper, in_output, in_result, None])
-def test_a_query_needs_no_annotation(project, function):
+def test_returned_query_needs_no_type_annotation(project, function):
     for _ in range(2 if function is by_helper else 1):
         said = project.succeeds(asset("own/pseudonyms", function) if function else in_graph)
     assert "ada@" not in str((said, project.sql("from s.pseudonyms")))
     assert len(project.sql("from s.pseudonyms")) == 3
 
 
-def test_a_function_may_return_the_name_of_its_table_and_no_other_text(project):
+def test_function_may_return_its_table_name_but_no_other_string(project):
     def counted() -> str:
         project.sql(
             "create or replace table s.counts as select ward, count(*) as n from s.patients group by 1"
@@ -216,7 +216,7 @@ def test_a_function_may_return_the_name_of_its_table_and_no_other_text(project):
     assert code_of(project.run(asset("out/counts", counted)), "out__counts") == "restriction_not_enforceable"
 
 
-def test_a_query_of_a_multi_asset_reads_the_table_of_another(project):
+def test_multi_asset_query_can_read_sibling_output(project):
     def both():
         @dg.multi_asset(
             outs={name: dg.AssetOut(key=["out", name]) for name in ("first", "second")},
@@ -235,7 +235,7 @@ def test_a_query_of_a_multi_asset_reads_the_table_of_another(project):
     assert project.sql("from s.second") == [(1, "A", 3), (3, "B", 8)]
 
 
-def test_a_blocking_check_keeps_the_old_table_and_checks_verify(project):
+def test_failed_blocking_check_prevents_write_and_other_checks_still_run(project):
     def failing():
         return dg.MaterializeResult(value=ALL, check_results=[dg.AssetCheckResult(passed=False)])
 
@@ -249,7 +249,7 @@ def test_a_blocking_check_keeps_the_old_table_and_checks_verify(project):
     assert result.is_node_success("patients_filled")
 
 
-def test_a_list_of_people_is_a_table_too(project):
+def test_filter_list_can_be_database_table(project):
     gone = asset(
         "own/gone", lambda: comity.Query("select 2 as id"), metadata={"comity/subject": "id"}, deps=[]
     )
@@ -258,7 +258,7 @@ def test_a_list_of_people_is_a_table_too(project):
     assert project.sql("select id from s.present") == [(1,), (3,)]
 
 
-def test_a_query_without_a_policy_is_written_whole_and_needs_a_table(project):
+def test_ungoverned_query_is_written_in_full_and_query_requires_target_table(project):
     made = project.succeeds(asset("free", lambda: comity.Query("select 1 as n"), deps=[]), select=["free"])
     assert (project.sql("from s.free"), made["free"]) == ([(1,)], {})
     with ungoverned_tests():
@@ -284,14 +284,14 @@ def by_ward(key):
     return asset(key, of_wards, partitions_def=WARDS, **options)
 
 
-def test_a_backfill_gets_pseudonyms_in_one_run_and_groups_one_by_one(project):
+def test_single_run_backfill_supports_pseudonyms_but_not_min_group_size(project):
     result = project.run(by_ward("own/pseudonyms"), by_ward("own/groups"), run=between("A", "B"))
     assert {"own/pseudonyms[A]", "own/pseudonyms[B]"} < get_materialization_metadata(result).keys()
     assert project.sql("select count(*) from s.pseudonyms where email like 'p\\_%' escape '\\'") == [(3,)]
     assert code_of(result, "own__groups") == "partitions_not_mapped"
 
 
-def test_a_reader_verifies_the_partitions_that_were_made(project):
+def test_downstream_step_verifies_materialized_partitions(project):
     assets = (
         by_ward("out/wards"),
         asset("out/all", lambda: comity.Query("from s.wards"), deps=[["out", "wards"]]),
@@ -306,7 +306,7 @@ def test_a_reader_verifies_the_partitions_that_were_made(project):
         assert code_of(project.run(*assets, select=["out/all"]), "out__all") == code
 
 
-def test_partitions_by_day_and_ward_replace_their_own_rows(project):
+def test_multi_dimensional_partition_replaces_only_its_own_rows(project):
     days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-03")
 
     def rows(context):
@@ -332,7 +332,7 @@ def frame():
 
 
 @pytest.mark.quick
-def test_frames_under_a_pattern_work_as_without_it(project):
+def test_dataframe_asset_is_unaffected_by_matching_table_pattern(project):
     assets = (
         asset("own/pseudonyms", frame),
         asset("own/next", everything, deps=["patients", ["own", "pseudonyms"]]),
@@ -341,7 +341,7 @@ def test_frames_under_a_pattern_work_as_without_it(project):
 
 
 @pytest.mark.parametrize("manager", [dg.FilesystemIOManager, GovernedFilesIOManager])
-def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tmp_path, manager):
+def test_dataframe_is_refused_if_function_also_writes_forbidden_column(project, tmp_path, manager):
     def both() -> pd.DataFrame:
         project.sql("create table s.both as from s.patients".replace("s.both", 's."both"'))
         return frame()
@@ -351,7 +351,7 @@ def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tm
     assert code_of(project.run(asset("out/both", both)), "out__both") == "staged_column_not_permitted"
 
 
-def test_only_a_frame_in_a_store_of_comity_is_reversible(project, tmp_path):
+def test_only_dataframe_in_governed_io_manager_is_reversible(project, tmp_path):
     def table() -> pd.DataFrame:
         return frame()
 
@@ -365,7 +365,7 @@ def reader(function=lambda export: export):
 
 
 @pytest.mark.parametrize("is_declared", [True, False])
-def test_an_io_manager_of_a_database_loads_a_verified_table(project, is_declared):
+def test_table_loaded_by_database_io_manager_is_verified(project, is_declared):
     project.resources["io_manager"] = DuckDBPandasIOManager(database=project.file, schema="s")
     assets = asset("out/export", everything), reader()
     project.succeeds(*assets)
@@ -377,7 +377,7 @@ def test_an_io_manager_of_a_database_loads_a_verified_table(project, is_declared
 
 
 @pytest.mark.quick
-def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
+def test_table_loaded_by_custom_io_manager_is_verified_only_if_declared(project):
     class Other(dg.IOManager):
         def handle_output(self, context, obj):
             pass
@@ -394,13 +394,13 @@ def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
     assert code_of(result, "own__read") == "input_not_bound"
 
 
-def test_an_old_file_does_not_pass_for_the_verified_table(project, tmp_path):
+def test_stale_file_is_not_accepted_as_verified_table(project, tmp_path):
     project.resources["io_manager"] = dg.FilesystemIOManager(base_dir=str(tmp_path))
     project.succeeds(asset("out/export", frame), reader())
     assert code_of(project.run(asset("out/export", everything), reader()), "own__read") == "input_not_bound"
 
 
-def test_a_version_without_a_digest_needs_no_connection(project):
+def test_reading_version_without_digest_opens_no_connection(project):
     large = {"large/*": comity.Table("s.{name}", "warehouse", digest=False), "*": project.table}
     assets = asset("large/rows", everything), asset("own/next", frame, deps=[["large", "rows"]])
     project.succeeds(*assets, data=large)
@@ -410,7 +410,7 @@ def test_a_version_without_a_digest_needs_no_connection(project):
 # Previews
 
 
-def test_a_preview_never_replaces_the_table_of_production(project, tmp_path):
+def test_preview_never_overwrites_production_table(project, tmp_path):
     project.node.comity("preview", "start", "pr-1", "--class", "data-steward")
     export, fewer = (
         asset("out/export", everything),
@@ -427,7 +427,7 @@ def test_a_preview_never_replaces_the_table_of_production(project, tmp_path):
     assert (len(project.sql("from s.export")), len(project.sql("from pr.export"))) == (3, 1)
 
 
-def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project):
+def test_query_reading_undeclared_input_is_refused(project):
     def renamed() -> comity.Query:
         return comity.Query("with patients as (select email as reach from S.Patients) from patients")
 
@@ -438,7 +438,7 @@ def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project)
 
 
 @pytest.mark.quick
-def test_a_wrong_statement_is_not_repeated(project):
+def test_invalid_sql_is_not_retried(project):
     def misspelled() -> comity.Query:
         return comity.Query("select emial")
 

@@ -44,7 +44,7 @@ def run(node, warehouse, *assets, **options):
 
 
 @pytest.mark.slow
-def test_a_query_is_restricted_in_its_engine(node, warehouse):
+def test_permit_is_applied_to_query_in_database(node, warehouse):
     for _ in range(2):
         result = run(
             node,
@@ -61,14 +61,14 @@ def test_a_query_is_restricted_in_its_engine(node, warehouse):
     assert node.version("out/export")["columns"] == ["id", "ward", "days"]
 
 
-def test_a_changed_input_is_refused_before_the_step(node, warehouse):
+def test_modified_input_table_is_refused(node, warehouse):
     assert run(node, warehouse).success
     warehouse.run("update {s}.patients set days = 4 where id = 1")
     result = run(node, warehouse, queried(warehouse, "out/export"), select=["out/export"])
     assert get_step_failure(result, "out__export")[1]["comity/causes"][0]["code"] == "content_changed"
 
 
-def test_a_block_hands_over_a_query(node, warehouse):
+def test_python_step_writes_query_with_permit_applied(node, warehouse):
     patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
     with open_step(node, outputs=[patients]):
         warehouse.run(PATIENTS)

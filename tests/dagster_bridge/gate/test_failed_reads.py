@@ -40,7 +40,7 @@ def broken(patients: pd.DataFrame) -> pd.DataFrame:
     raise ValueError(len(patients))
 
 
-async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(place: Path) -> None:
+async def test_failure_after_restricted_read_reports_withheld_columns(place: Path) -> None:
     async with run_solo_node(place) as house:
         parts: list[Any] = [patients, released, mean, broken]
         govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study")

@@ -107,7 +107,7 @@ def loaded_by_a_graph(made: dg.AssetsDefinition) -> list[Runnable]:
 @pytest.mark.parametrize(
     "form", [loaded_by_an_asset, loaded_by_an_input_manager, loaded_by_a_check, loaded_by_a_graph]
 )
-def test_what_another_io_manager_loads_must_have_a_record(
+def test_input_loaded_by_custom_io_manager_requires_record(
     node: FakeNode, tmp_path: Path, loads: Loads, form: Callable[[dg.AssetsDefinition], list[Runnable]]
 ) -> None:
     made = released()
@@ -123,7 +123,7 @@ def test_what_another_io_manager_loads_must_have_a_record(
     assert not any(event.is_step_up_for_retry for event in result.all_events)
 
 
-def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loads: Loads) -> None:
+def test_refused_step_loads_no_inputs(node: FakeNode, loads: Loads) -> None:
     made = released()
     node.decisions = {"released": decide_ungoverned, "reader": decide_refuse}
     result = materialize(
@@ -133,14 +133,14 @@ def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loa
     assert loads.names == []
 
 
-def test_an_ungoverned_step_is_loaded_by_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
+def test_ungoverned_step_loads_inputs_with_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
     made = released()
     resources = {"io_manager": loads, "files": loads}
     assert materialize(node, made, *loaded_by_an_asset(made), resources=resources).success
     assert loads.names == ["released"]
 
 
-def test_a_check_that_loads_a_governed_asset_has_it_verified(node: FakeNode, tmp_path: Path) -> None:
+def test_governed_input_of_asset_check_is_verified(node: FakeNode, tmp_path: Path) -> None:
     made = made_and_altered(node, tmp_path)
     check = loaded_by_a_check(made)
     node.decisions = {"released_reader": reads_only}
@@ -172,9 +172,7 @@ def op_of_a_job(made: dg.AssetsDefinition, seen: list[object]) -> dg.JobDefiniti
     return nightly
 
 
-def test_an_op_without_assets_has_the_governed_asset_that_it_reads_verified(
-    node: FakeNode, tmp_path: Path, loads: Loads
-) -> None:
+def test_governed_input_of_plain_op_is_verified(node: FakeNode, tmp_path: Path, loads: Loads) -> None:
     made, seen = made_and_altered(node, tmp_path), list[object]()
     node.decisions = {"export": reads_only}
     for manager, code in ((files(tmp_path), "digest_differs"), (loads, "content_changed")):
@@ -189,7 +187,7 @@ def test_an_op_without_assets_has_the_governed_asset_that_it_reads_verified(
 
 
 @pytest.mark.quick
-def test_an_op_that_names_its_asset_itself_is_known_to_read_it(node: FakeNode, loads: Loads) -> None:
+def test_op_input_declared_with_asset_key_is_verified(node: FakeNode, loads: Loads) -> None:
     key = dg.AssetKey("released")
 
     @dg.op(ins={"table": dg.In(asset_key=key, input_manager_key="pickles")})
@@ -206,7 +204,7 @@ def test_an_op_that_names_its_asset_itself_is_known_to_read_it(node: FakeNode, l
     assert get_step_failure(result, "export")[1]["comity/causes"][0]["code"] == "lineage_missing"
 
 
-def test_what_a_function_loads_without_having_stated_it_is_verified(node: FakeNode, tmp_path: Path) -> None:
+def test_undeclared_load_asset_value_call_is_verified(node: FakeNode, tmp_path: Path) -> None:
     made, got = made_and_altered(node, tmp_path), list[object]()
 
     @dg.asset(io_manager_key="mem")
@@ -250,7 +248,7 @@ def observed(folder: Path) -> list[Runnable]:
 
 
 @pytest.mark.parametrize("form", [external, source, observed])
-def test_an_asset_that_is_made_elsewhere_is_verified(
+def test_external_and_source_assets_are_verified(
     node: FakeNode, tmp_path: Path, form: Callable[[Path], list[Runnable]]
 ) -> None:
     made_and_altered(node, tmp_path)
@@ -274,7 +272,7 @@ def test_an_asset_that_is_made_elsewhere_is_verified(
     assert len(seen) == 1
 
 
-def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
+def test_multi_observable_source_asset_is_gated(node: FakeNode) -> None:
     ran: list[str] = []
 
     @dg.multi_observable_source_asset(specs=[dg.AssetSpec("left"), dg.AssetSpec("right")])
@@ -293,7 +291,7 @@ def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
     assert job.execute_in_process().success
 
 
-def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, tmp_path: Path) -> None:
+def test_multiple_partitions_load_as_mapping_and_each_is_verified(node: FakeNode, tmp_path: Path) -> None:
     last_three = dg.TimeWindowPartitionMapping(
         start_offset=-2, end_offset=0, allow_nonexistent_upstream_partitions=True
     )
@@ -333,7 +331,7 @@ def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, 
     assert got == {}
 
 
-def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_path: Path) -> None:
+def test_self_dependent_asset_verifies_its_previous_partition(node: FakeNode, tmp_path: Path) -> None:
     before = dg.TimeWindowPartitionMapping(
         start_offset=-1, end_offset=-1, allow_nonexistent_upstream_partitions=True
     )
@@ -354,7 +352,7 @@ def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_
 
 
 @pytest.mark.quick
-def test_a_range_reads_the_partitions_of_its_range(node: FakeNode, tmp_path: Path) -> None:
+def test_partition_range_run_reads_matching_input_partitions(node: FakeNode, tmp_path: Path) -> None:
     policy = dg.BackfillPolicy.single_run()
 
     @dg.asset(partitions_def=DAYS, backfill_policy=policy)

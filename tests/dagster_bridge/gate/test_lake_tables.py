@@ -139,7 +139,7 @@ def by(*formats):
 
 
 @by("delta", "iceberg", "polars")
-def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(project):
+def test_append_over_withheld_values_is_refused_and_overwrite_nulls_column(project):
     here = project("withheld")
     here.stored.write(build_visits_table(1))
     said = here.write(build_visits_table(2), "append")
@@ -162,7 +162,7 @@ def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(
 
 
 @by("delta", "polars")
-def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
+def test_column_type_change_is_refused_unless_schema_is_overwritten(project):
     here = project("own/years")
     here.stored.write(build_visits_table(1))
     assert "stores column 'born' as date32[day]" in here.write(build_visits_table(2))
@@ -177,7 +177,7 @@ def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
 
 
 @by("iceberg")
-def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
+def test_upsert_requires_permitted_merge_key_and_leaves_no_small_group(project):
     def upsert(here, table, key):
         return here.write(table, "upsert", upsert_options={"join_cols": [key]})
 
@@ -202,7 +202,7 @@ def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
     assert here.stored.read_sorted_column("ward") == ["A", "B", "B"]
 
 
-def test_a_step_warns_if_rows_of_subjects_are_counted(node, tmp_path, caplog):
+def test_warns_when_group_size_counts_rows_instead_of_people(node, tmp_path, caplog):
     with open_step(
         node,
         outputs=[comity.Asset(name := make_unique_asset_name("own/several"), store=tmp_path, subject="id")],
@@ -212,7 +212,7 @@ def test_a_step_warns_if_rows_of_subjects_are_counted(node, tmp_path, caplog):
 
 
 @by("iceberg")
-def test_each_append_has_enough_persons_and_a_merge_has_to_see_them(project):
+def test_append_counts_distinct_people_and_upsert_is_refused_if_they_are_masked(project):
     here = project("own/persons")
     assert (
         here.write(pa.concat_tables([build_visits_table(1, 1, 1), build_visits_table(2, 3, ward="B")])) == ""
@@ -227,7 +227,7 @@ def test_each_append_has_enough_persons_and_a_merge_has_to_see_them(project):
 
 
 @by("delta", "iceberg", "polars")
-def test_a_partition_has_its_own_record(project):
+def test_partitions_are_recorded_and_read_independently(project):
     here = project("withheld")
     is_daily = here.stored.format != "delta"
     if is_daily:
@@ -244,7 +244,7 @@ def test_a_partition_has_its_own_record(project):
 
 
 @by("polars")
-def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
+def test_reading_old_snapshot_with_withheld_values_is_refused(project):
     here = project("withheld")
     here.stored.write(build_visits_table(1))
     assert here.write(build_visits_table(2)) == ""
@@ -252,7 +252,7 @@ def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
 
 
 @by("polars")
-def test_a_table_that_changes_after_the_verification_is_not_handed_over(project):
+def test_table_modified_between_verification_and_load_is_refused(project):
     class Overtaken(PolarsDeltaIOManager):
         def load_input(self, context):
             here.stored.write(build_visits_table(9))
@@ -272,7 +272,7 @@ def adopt(here, monkeypatch):
 
 
 @by("delta", "iceberg")
-def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkeypatch):
+def test_obligations_are_applied_and_adopt_restores_reads_after_compaction(project, monkeypatch):
     here = project("own/several")
     stored = here.stored
     stored.write(build_visits_table(1))
@@ -302,7 +302,7 @@ def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkey
 
 
 @by("iceberg")
-def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, monkeypatch):
+def test_append_and_adopt_refuse_files_containing_dropped_column(project, monkeypatch):
     here = project("withheld")
     here.stored.write(build_visits_table(1))
     here.stored.alter_column("email")
@@ -311,7 +311,7 @@ def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, 
 
 
 @by("iceberg")
-def test_rows_of_another_partition_get_no_record(project):
+def test_rows_outside_run_partition_are_refused(project):
     here = project("withheld")
     here.partition_by("ward", dg.StaticPartitionsDefinition(["A", "B"]))
     assert "outside this run's partitions" in here.write(build_visits_table(1), "append", partition="B")
@@ -319,7 +319,7 @@ def test_rows_of_another_partition_get_no_record(project):
 
 
 @by("polars")
-def test_a_write_that_the_library_ignores_gets_no_record(project):
+def test_write_skipped_by_ignore_mode_is_refused(project):
     here = project("own/plain")
     assert not here.write(build_visits_table(1))
     assert "The table has no new files" in here.write(build_visits_table(2), "ignore")
@@ -330,7 +330,7 @@ def test_a_write_that_the_library_ignores_gets_no_record(project):
     [("polars-lazy", pl.LazyFrame), ("delta-arrow", pa.RecordBatchReader)],
     indirect=["project"],
 )
-def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(project, kind):
+def test_lazy_write_without_new_files_is_recorded_only_if_empty(project, kind):
     here = project("own/plain")
     here.kind = kind
     assert not here.write(build_visits_table(1))
@@ -346,7 +346,7 @@ def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(pr
 @pytest.mark.parametrize(
     ("mode", "lost_at", "retries"), [("append", "lake", 0), ("append", "file", 0), ("overwrite", "file", 1)]
 )
-def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, mode, lost_at, retries):
+def test_step_is_not_retried_after_it_has_appended(project, monkeypatch, mode, lost_at, retries):
     here, actuate = project("own/plain"), NodeClient.record_materialization
     names = {"lake": here.stored.asset, "file": make_unique_asset_name("own/plain")}
     outs = {
@@ -375,7 +375,7 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
 
 
 @by("delta")
-def test_one_partition_of_a_run_may_stay_empty(project):
+def test_partition_range_run_allows_empty_partition(project):
     tags = {
         "dagster/asset_partition_range_start": "1982-03-11",
         "dagster/asset_partition_range_end": "1982-03-12",
@@ -388,7 +388,7 @@ def test_one_partition_of_a_run_may_stay_empty(project):
 
 
 @by("delta", "polars")
-def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkeypatch):
+def test_record_with_legacy_digest_still_verifies(project, monkeypatch):
     here = project("own/plain")
     with monkeypatch.context() as earlier:
         earlier.setattr(lake_managers, "_REBUILD_METADATA", {})
@@ -398,7 +398,7 @@ def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkey
 
 
 @by("delta", "iceberg")
-def test_a_list_that_no_row_can_show_survives_a_compaction_and_no_other_change(project, monkeypatch):
+def test_adopt_trusts_unverifiable_filter_list_after_compaction_but_not_overwrite(project, monkeypatch):
     here = project("own/hidden")
     assert (here.write(build_visits_table(1, 2)), here.write(build_visits_table(3), "append")) == ("", "")
     here.stored.compact()

@@ -87,7 +87,7 @@ def database_rows(path: Path, table: str) -> Any:
         return normalize_rows(connection.sql(f"SELECT id, born, zip, cost, notes FROM {table}").fetchall())
 
 
-async def test_every_store_keeps_the_same_values(place: Path) -> None:
+async def test_every_store_writes_same_masked_values(place: Path) -> None:
     def test(home: NodeDirectory) -> None:
         withdraw(home, place, 4)
         stores = {
@@ -136,7 +136,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
         await in_thread(test, house.home)
 
 
-async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(place: Path) -> None:
+async def test_step_with_missing_filter_list_or_invalid_column_writes_nothing(place: Path) -> None:
     def test(home: NodeDirectory) -> None:
         store = files(home, place)
         said = run_comity(
@@ -160,7 +160,7 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
         await in_thread(test, house.home)
 
 
-async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: Path) -> None:
+async def test_exec_restricts_output_of_command_unaware_of_permit(place: Path) -> None:
     def run(home: NodeDirectory, form: str, setting: str = "", status: int = 0) -> Any:
         output = f'asset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'
         (place / "intent.toml").write_text(f'step = "x"\npurpose = "care"\n[outputs.out]\n{output}')
@@ -187,7 +187,7 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
         await in_thread(test, house.home)
 
 
-async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> None:
+async def test_owners_with_shared_key_produce_matching_pseudonyms(place: Path) -> None:
     def test(north: NodeDirectory, south: NodeDirectory) -> None:
         for home in (north, south):
             withdraw(home, home.path / "data", 4)
@@ -233,7 +233,7 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         await in_thread(test, houses[NORTH].home, houses[SOUTH].home)
 
 
-async def test_a_rollback_brings_nobody_back_who_has_withdrawn(place: Path) -> None:
+async def test_asset_with_withdrawal_filter_is_quarantined_instead_of_rolled_back(place: Path) -> None:
     async with run_solo_node(place, policy=build_masking_policy()) as house:
         await in_thread(withdraw, house.home, place)
         for name, expected in (("plain/a", "rolled_back"), ("released/a", "quarantined")):

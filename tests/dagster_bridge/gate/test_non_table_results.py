@@ -86,7 +86,7 @@ def optional() -> pd.DataFrame | None:
     return PEOPLE
 
 
-def test_the_annotation_and_the_source_tell_a_value_only_if_it_is_certain() -> None:
+def test_return_type_is_inferred_from_annotation_or_source_only_when_certain() -> None:
     expected = {
         NoneType: [annotated, annotated_generator, by_name, yielded, without_return, by_pipes],
         list: [as_rows],
@@ -102,7 +102,7 @@ def test_the_annotation_and_the_source_tell_a_value_only_if_it_is_certain() -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("decide", [make_restrict_decider(["days"]), listed], ids=["restricted", "listed"])
-def test_a_function_without_a_value_is_refused_before_it_runs_or_named_after(
+def test_function_returning_no_value_is_refused_before_or_after_running(
     node: FakeNode, tmp_path: Path, decide: Any
 ) -> None:
     ran: list[str] = []
@@ -152,7 +152,7 @@ class Person:
     days: int
 
 
-def test_rows_have_the_columns_that_they_name() -> None:
+def test_columns_are_inferred_from_rows_with_named_fields() -> None:
     row = namedtuple("Row", ["name", "days"])  # noqa: PYI024  # as projects write it
     rows = [{"name": "Ada"}, {"days": 3}]
     for value in (rows, [Person("Ada", 3)], [row("Ada", 3)], PEOPLE.to_dict("list"), {"a": PEOPLE}, [PEOPLE]):
@@ -162,7 +162,7 @@ def test_rows_have_the_columns_that_they_name() -> None:
         assert find_column_names(value) is None
 
 
-def test_the_list_of_a_policy_holds_for_every_value(node: FakeNode, tmp_path: Path) -> None:
+def test_column_allowlist_is_enforced_for_every_value_type(node: FakeNode, tmp_path: Path) -> None:
     values = {
         "rows": PEOPLE.to_dict("records"),
         "lists": PEOPLE.to_dict("list"),
@@ -188,7 +188,7 @@ def test_the_list_of_a_policy_holds_for_every_value(node: FakeNode, tmp_path: Pa
     assert "cannot inspect the asset's columns" in get_step_failure(result, "tuples")[0]
 
 
-def test_a_declared_place_is_looked_at(node: FakeNode, tmp_path: Path) -> None:
+def test_columns_at_declared_location_are_inspected(node: FakeNode, tmp_path: Path) -> None:
     def writing(name: str, columns: list[str], value: Any = None, **options: Any) -> dg.AssetsDefinition:
         @dg.asset(name=name, metadata={"comity/data": str(tmp_path / name)}, **options)
         def made():

@@ -38,7 +38,7 @@ class Notebook:
 
 
 @pytest.mark.slow
-def test_cells_are_measured_and_may_run_again(
+def test_notebook_cells_are_measured_and_can_be_rerun(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -54,6 +54,6 @@ def test_cells_are_measured_and_may_run_again(
     assert (first.purpose, changed.purpose) == ("first", "second")
 
 
-def test_other_code_without_a_file_has_to_be_named(node: FakeNode) -> None:
+def test_fileless_code_outside_notebook_requires_code_root(node: FakeNode) -> None:
     with pytest.raises(ConfigError, match="code_root"):
         exec(ASSET + GOVERN, {"HOME": node.home, "PURPOSE": ""})  # noqa: S102  code without a file

@@ -54,14 +54,14 @@ def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
 
 
 @pytest.mark.quick
-def test_a_reason_without_a_sentence_names_its_rule() -> None:
+def test_cause_without_message_reports_its_rule() -> None:
     answer = StepResponse(intent="", outcome="refuse", causes=[CodedReason("marketing", rule="no-ads")])
     assert "was refused: marketing, from the rule no-ads" in str(
         build_not_permitted_error("released", answer, 0, "")
     )
 
 
-def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:
+def test_refusal_reports_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:
     node.otherwise = decide_refuse
     result = materialize(node, asset())
     text, metadata = get_step_failure(result, "released")
@@ -83,7 +83,7 @@ def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode
 
 
 @pytest.mark.quick
-def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
+def test_deferral_reports_intent_and_needs(node: FakeNode) -> None:
     node.otherwise = decide_defer
     result = materialize(node, asset())
     text, metadata = get_step_failure(result, "released")
@@ -95,7 +95,7 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     assert not any(event.is_step_up_for_retry for event in result.all_events)
 
 
-def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
+def test_deferred_step_waits_for_permit_and_continues(node: FakeNode) -> None:
     node.decisions = {"released": [decide_defer, decide_defer, decide_execute]}
     result = materialize(node, asset(), wait_max_s=30.0)
     assert result.success
@@ -106,7 +106,7 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
 
 
 @pytest.mark.quick
-def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
+def test_step_deferred_for_trust_tier_does_not_wait(node: FakeNode) -> None:
     needs = [CodedReason("tier", {"at_least": 1}, message="a runtime with trust tier 1 or higher")]
     node.otherwise = lambda form: replace(decide_defer(form), needs=needs)
     result = materialize(node, asset(), wait_max_s=30.0)
@@ -131,7 +131,7 @@ class Clock:
 
 
 @pytest.mark.quick
-def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> None:
+def test_step_waits_for_unreachable_quorum_with_backoff(node: FakeNode) -> None:
     def held(form: StepRequest) -> StepResponse:
         return StepResponse(intent=compute_fake_intent_id(form), outcome="held")
 
@@ -150,12 +150,12 @@ def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> N
 
 @pytest.mark.quick
 @pytest.mark.parametrize("wait_max_s", [-1.0, 3_601.0, float("nan")])
-def test_a_step_waits_an_hour_at_most(node: FakeNode, wait_max_s: float) -> None:
+def test_rejects_wait_max_s_outside_zero_to_one_hour(node: FakeNode, wait_max_s: float) -> None:
     with pytest.raises(ConfigError, match="wait_max_s"):
         materialize(node, asset(), wait_max_s=wait_max_s)
 
 
-def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Path) -> None:
+def test_step_fails_with_start_hint_when_node_is_not_running(home: Path) -> None:
     result = materialize(FakeNode(home), asset())
     text, metadata = get_step_failure(result, "released")
     assert f"No Comity node is listening on {home}/node.sock" in text
@@ -172,7 +172,7 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
 @pytest.mark.parametrize(
     ("status", "code"), [(401, "token_wrong"), (503, "no_quorum"), (500, "broken"), (403, "not_a_member")]
 )
-def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: str) -> None:
+def test_node_error_fails_closed(node: FakeNode, status: int, code: str) -> None:
     node.otherwise = raising(status, code, "something is wrong")
     node.set_governed_patterns("elsewhere.example/**")
     text, metadata = get_step_failure(materialize(node, asset()), "released")
@@ -180,21 +180,23 @@ def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: st
     assert metadata["comity/causes"] == [{"code": code}]
 
 
-def test_a_home_without_a_token_says_which_file_is_missing(home: Path) -> None:
+def test_missing_token_error_reports_file_path(home: Path) -> None:
     (home / "tokens" / "bridge").unlink()
     text, _ = get_step_failure(materialize(FakeNode(home), asset()), "released")
     assert f"Cannot read the token file {home}/tokens/bridge" in text
 
 
 @pytest.mark.quick
-def test_no_home_at_all_says_what_to_set() -> None:
+def test_missing_node_directory_error_suggests_comity_home() -> None:
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0)
     result = dg.materialize([made], raise_on_error=False)
     assert "Set COMITY_HOME" in get_step_failure(result, "released")[0]
 
 
-def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_directory_is_read_from_comity_home_variable(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0, unbound_writes="allow")
@@ -202,7 +204,7 @@ def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pyt
     assert dg.materialize([made]).success
 
 
-def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
+def test_expired_permit_is_requested_again_only_once(node: FakeNode) -> None:
     expired = raising(409, "permit_expired", "the permit expired at 12:00")
     node.otherwise = decide_execute
     node.starts = [expired]
@@ -214,7 +216,7 @@ def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
-def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> None:
+def test_step_fails_if_decision_changes_after_permit_expires(node: FakeNode) -> None:
     expired = raising(409, "permit_expired")
     for changed in (make_restrict_decider(["time"]), decide_refuse, decide_defer):
         node.decisions = {"released": [decide_execute, changed]}
@@ -228,7 +230,7 @@ def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> N
     ("status", "code", "outcome", "retries"),
     [(409, "input_without_lineage", "unavailable", 3), (422, "purpose_missing", "refuse", 0)],
 )
-def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_still_be_made(
+def test_rejected_step_request_is_retried_only_for_missing_input(
     node: FakeNode, status: int, code: str, outcome: str, retries: int
 ) -> None:
     node.otherwise = raising(status, code, "Something is missing.", "Make it first.")
@@ -241,7 +243,7 @@ def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_sti
 
 
 @pytest.mark.parametrize("code", ["adverse_held", "permit_used"])
-def test_a_start_that_the_node_denies_ends_the_step(node: FakeNode, code: str) -> None:
+def test_step_fails_when_node_denies_start(node: FakeNode, code: str) -> None:
     node.otherwise = decide_execute
     node.starts = [raising(409, code, "not now")]
     result = materialize(node, asset())
@@ -250,7 +252,7 @@ def test_a_start_that_the_node_denies_ends_the_step(node: FakeNode, code: str) -
     assert get_materialization_metadata(result) == {}
 
 
-def test_an_output_that_the_permit_does_not_list_is_refused(node: FakeNode) -> None:
+def test_output_missing_from_permit_is_refused(node: FakeNode) -> None:
     def nothing(form: StepRequest) -> StepResponse:
         return StepResponse(intent=compute_fake_intent_id(form), outcome="execute", permit="9e" * 32)
 
@@ -260,7 +262,7 @@ def test_an_output_that_the_permit_does_not_list_is_refused(node: FakeNode) -> N
 
 
 @pytest.mark.quick
-def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(node: FakeNode) -> None:
+def test_unenforceable_restriction_is_refused_before_function_runs(node: FakeNode) -> None:
     ran: list[str] = []
 
     @dg.asset
@@ -276,7 +278,7 @@ def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(
 
 
 @pytest.mark.quick
-def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path: Path) -> None:
+def test_govern_is_idempotent_and_rejects_second_node(node: FakeNode, tmp_path: Path) -> None:
     made, ticket = asset(), tmp_path / "ticket"
     defs = dg.Definitions(assets=[made])
     for _ in range(2):
@@ -289,7 +291,7 @@ def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path:
     assert len(node.steps) == 1
 
 
-def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None:
+def test_retried_step_requests_permit_again(node: FakeNode) -> None:
     attempts: list[int] = []
 
     @dg.asset(retry_policy=dg.RetryPolicy(max_retries=1))
@@ -307,12 +309,12 @@ def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None
 
 @pytest.mark.quick
 @pytest.mark.parametrize("option", ["unbound_reads", "unbound_writes"])
-def test_a_word_that_is_no_permission_is_none(node: FakeNode, option: str) -> None:
+def test_rejects_invalid_value_for_unbound_options(node: FakeNode, option: str) -> None:
     with pytest.raises(ConfigError, match=f"Invalid value 'alow' for {option}"):
         govern(dg.Definitions(assets=[asset()]), home=node.home, **{option: "alow"})
 
 
-def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path: Path) -> None:
+def test_dagster_retries_deferred_run_but_not_refused_run(node: FakeNode, tmp_path: Path) -> None:
     retries = {"run_retries": {"enabled": True, "max_retries": 3}}
     (tmp_path / "dagster.yaml").write_text(json.dumps(retries))
     will_retry: dict[str, str] = {}
@@ -337,7 +339,7 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
         (decide_refuse, 1, "refuse"),
     ],
 )
-def test_the_tag_of_the_run_follows_its_steps(
+def test_run_outcome_tag_is_updated_from_step_outcomes(
     node: FakeNode, decide: Callable[[StepRequest], StepResponse], value: int, outcome: str
 ) -> None:
     """The launch gate has tagged the run before its steps were decided."""

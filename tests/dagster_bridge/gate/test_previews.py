@@ -35,19 +35,19 @@ CLOUD = {"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1", "DAGSTER_CLOUD_GIT_BRANCH": 
         ({**CLOUD, "COMITY_PREVIEW": "trial"}, "preview/trial"),
     ],
 )
-def test_the_environment_names_the_preview(variables: dict[str, str], realm: str) -> None:
+def test_preview_name_is_derived_from_environment_variables(variables: dict[str, str], realm: str) -> None:
     assert detect_preview(variables) == realm
 
 
 @pytest.mark.parametrize("name", ["../production", "production/x", "Ä", " ", "a/b"])
-def test_a_wrong_name_is_never_production(name: str) -> None:
+def test_invalid_preview_name_raises_config_error(name: str) -> None:
     with pytest.raises(ConfigError, match="Invalid preview name"):
         detect_preview({"COMITY_PREVIEW": name})
     with pytest.raises(ConfigError, match="Invalid preview name"):
         detect_preview({"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1"})
 
 
-def test_an_empty_variable_is_not_production(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_preview_or_ticket_variable_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job of the CI may set it from a variable that has no value."""
     with pytest.raises(ConfigError, match="COMITY_PREVIEW is set but empty"):
         detect_preview({"COMITY_PREVIEW": ""})
@@ -57,7 +57,7 @@ def test_an_empty_variable_is_not_production(monkeypatch: pytest.MonkeyPatch) ->
         govern(dg.Definitions())
 
 
-def test_no_ticket_counts_in_a_preview() -> None:
+def test_launch_ticket_is_ignored_in_preview() -> None:
     assert select_credential_or_ticket("preview/pr-12", "ticket") == ("preview/pr-12", "")
     assert select_credential_or_ticket("ab" * 32, "ticket") == ("", "ticket")
 
@@ -73,7 +73,7 @@ def project() -> list[Any]:
     return [plain, by_itself]
 
 
-def test_a_preview_does_not_write_into_stores_of_the_project(
+def test_preview_refuses_to_write_to_project_stores_unless_allowed(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would put its data in the place of production's."""
@@ -195,7 +195,7 @@ def only_ops() -> None:
         (written, ""),
     ],
 )
-def test_a_step_that_would_write_where_production_writes_does_not_begin(
+def test_preview_step_that_would_overwrite_production_does_not_start(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, names: str
 ) -> None:
     """Also if Comity's IO manager is the one for everything: not all data go through it."""
@@ -233,7 +233,7 @@ def in_database(folder: str) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("manager", [in_files, in_database])
-def test_a_preview_with_the_store_of_production_writes_nothing(
+def test_preview_using_production_store_writes_nothing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[str], Any]
 ) -> None:
     """Although the definitions say that previews have stores of their own."""

@@ -101,7 +101,7 @@ TABLE = pd.DataFrame({"n": [1, 2], "day": pd.to_datetime(["2026-01-01", "1969-12
 
 
 @pytest.mark.slow
-async def test_any_io_manager_keeps_lineage_and_a_changed_value_is_refused(place: Path) -> None:
+async def test_any_io_manager_records_lineage_and_modified_value_is_refused(place: Path) -> None:
     async with run_solo_node(place) as house:
         for number, (make, value, change) in enumerate(
             (
@@ -155,7 +155,7 @@ def people(*columns: str) -> Any:
 
 
 @pytest.mark.slow
-def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
+def test_existing_table_keeps_schema_and_withheld_columns_become_null(
     node: FakeNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "own.duckdb"
@@ -220,7 +220,7 @@ AS_DAGSTER = {"custom_user_agent": "dagster"}
         ("INST BIGINT, TIME BIGINT", make_restrict_decider(["time"]), ""),
     ],
 )
-def test_rows_stay_until_the_new_ones_are_in(
+def test_existing_rows_are_replaced_only_if_write_succeeds(
     node: FakeNode, tmp_path: Path, columns: str, decide: Any, said: str
 ) -> None:
     path = tmp_path / "own.duckdb"
@@ -243,7 +243,7 @@ def test_rows_stay_until_the_new_ones_are_in(
         )
 
 
-def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode, tmp_path: Path) -> None:
+def test_write_is_refused_if_partition_column_is_withheld(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset(partitions_def=dg.StaticPartitionsDefinition(["jan"]), metadata={"partition_expr": "Month"})
     def visits() -> pd.DataFrame:
         return pd.DataFrame({"month": ["jan"], "n": [1]})
@@ -255,7 +255,7 @@ def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode,
     assert "withholds column 'month', which the database uses to find a partition's rows" in text
 
 
-def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
+def test_duckdb_is_opened_once_per_write_and_closed_before_calling_node(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen, held = list[object](), list[object]()
@@ -282,7 +282,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
 
 
 @pytest.mark.slow
-def test_only_a_missing_table_counts_as_missing(
+def test_unreadable_table_is_not_treated_as_missing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "own.duckdb"
@@ -306,9 +306,7 @@ def test_only_a_missing_table_counts_as_missing(
         assert connection.execute("SELECT inst FROM plain.people").fetchall() == [(901,), (902,)]
 
 
-def test_a_version_that_cannot_be_loaded_is_not_taken_for_a_missing_one(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_unloadable_previous_version_is_not_treated_as_missing(node: FakeNode, tmp_path: Path) -> None:
     class Broken(CsvManager):
         def load_input(self, context: dg.InputContext) -> Any:
             raise ValueError("the credentials have expired")
@@ -326,7 +324,7 @@ def test_a_version_that_cannot_be_loaded_is_not_taken_for_a_missing_one(
 
 
 @pytest.mark.slow
-def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_path: Path) -> None:
+def test_each_table_partition_gets_separate_record(node: FakeNode, tmp_path: Path) -> None:
     days = dg.DailyPartitionsDefinition("2026-01-01", end_date="2026-01-05")
     single = dg.BackfillPolicy.single_run()
     seen: list[Any] = []
@@ -359,9 +357,7 @@ def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_p
 
 
 @pytest.mark.slow
-def test_other_values_than_tables_lie_where_dagster_keeps_them_and_are_governed(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_non_table_values_use_dagster_storage_and_are_governed(node: FakeNode, tmp_path: Path) -> None:
     seen: list[Any] = []
 
     @dg.asset
@@ -403,7 +399,9 @@ class Report:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["pickled", "in memory"])
-def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path: Path, store: str) -> None:
+def test_references_to_external_data_are_recorded_without_content_hash(
+    node: FakeNode, tmp_path: Path, store: str
+) -> None:
     lake = tmp_path / "lake.parquet"
     TABLE.to_parquet(lake)
     values: dict[str, tuple[Any, str]] = {
@@ -440,14 +438,14 @@ def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path:
     }
 
 
-def test_a_place_that_is_named_by_text_has_the_content_of_its_file(tmp_path: Path) -> None:
+def test_declared_location_given_as_string_hashes_file_content(tmp_path: Path) -> None:
     lake = tmp_path / "lake.parquet"
     TABLE.to_parquet(lake)
     assert measure_declared_location(lambda: str(lake), "") == measure_declared_location(lake, "")
     assert measure_declared_location(lambda: "etag-1", "") != measure_declared_location(lambda: "etag-2", "")
 
 
-def test_the_search_of_a_value_with_very_many_parts_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_for_external_references_stops_at_element_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_content, "_PARTS_MAX", 10, raising=False)
     way = Path("lake.parquet")
     assert is_data_reference([way, *([number] for number in range(5))])

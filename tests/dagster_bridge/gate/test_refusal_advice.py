@@ -120,7 +120,9 @@ STARTS |= {Project(reads="names"), Project("nothing", reads="names"), Project(go
 @pytest.mark.parametrize(
     "permit", [decide_execute, make_restrict_decider(["a"])], ids=["execute", "restrict"]
 )
-def test_all_advice_ends_with_the_asset(node: FakeNode, tmp_path: Path, permit: Any) -> None:
+def test_following_refusal_advice_eventually_materializes_asset(
+    node: FakeNode, tmp_path: Path, permit: Any
+) -> None:
     node.decisions = {"source": decide_execute}
     node.otherwise = permit
     node.set_governed_patterns("*/**")

@@ -69,14 +69,14 @@ def stopped() -> Iterator[Stopped]:
 
 
 @pytest.mark.slow
-def test_what_was_made_waits_for_a_node_that_is_started_again(stopped: Stopped, tmp_path: Path) -> None:
+def test_output_is_recorded_after_node_restarts(stopped: Stopped, tmp_path: Path) -> None:
     stopped.back_s = WAIT_S - 1
     assert stopped.make(tmp_path, stopped.stop).success
     assert len(stopped.node.materializations) == 1
     assert (tmp_path / "released.parquet").is_file()
 
 
-def test_a_node_that_stays_away_is_named_as_the_reason(stopped: Stopped, tmp_path: Path) -> None:
+def test_step_reports_node_not_running_after_wait_times_out(stopped: Stopped, tmp_path: Path) -> None:
     text, metadata = get_step_failure(stopped.make(tmp_path, stopped.stop), "released")
     assert (
         "released was not recorded, so the previous version is unchanged: No Comity node is listening on"
@@ -87,7 +87,7 @@ def test_a_node_that_stays_away_is_named_as_the_reason(stopped: Stopped, tmp_pat
     assert stopped.now_s == pytest.approx(WAIT_S)
 
 
-def test_a_node_that_was_reached_is_not_asked_again(
+def test_record_request_is_not_retried_after_server_error(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(self: FakeNode, form: object) -> None:
@@ -100,7 +100,7 @@ def test_a_node_that_was_reached_is_not_asked_again(
 
 
 @pytest.mark.slow
-def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: Path) -> None:
+def test_exec_output_is_recorded_after_node_restarts(stopped: Stopped, tmp_path: Path) -> None:
     (stopped.node.home / "node.toml").write_text("")
     bench = ExecWorkspace(tmp_path, stopped.node.home)
     register_file_version(stopped.node, bench.patients, "patients")

@@ -90,7 +90,7 @@ def checkpoints(spark):
     return set(spark.sparkContext._jsc.getPersistentRDDs())
 
 
-def test_a_frame_goes_without_its_withheld_column_and_is_verified_in_spark(node, spark, tmp_path):
+def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, tmp_path):
     @dg.asset(key=["out", "long_stays"])
     def long_stays(patients: DataFrame) -> DataFrame:
         return patients.filter(patients["days"] > 10)
@@ -116,7 +116,7 @@ def test_a_frame_goes_without_its_withheld_column_and_is_verified_in_spark(node,
     assert len(manager.got) == 2
 
 
-def test_obligations_are_met_before_the_write_and_their_checkpoints_are_freed(node, spark, tmp_path):
+def test_obligations_are_applied_before_write_and_checkpoints_are_freed(node, spark, tmp_path):
     manager, before = Folders(tmp_path), checkpoints(spark)
     result = run(node, manager, made(spark, "own/all"))
     assert get_materialization_metadata(result)["own/all"]["comity/rows_withheld"] == 2
@@ -126,7 +126,7 @@ def test_obligations_are_met_before_the_write_and_their_checkpoints_are_freed(no
     assert checkpoints(spark) <= before
 
 
-def test_a_value_that_meets_no_obligation_stops_the_step_before_the_write(node, spark, tmp_path):
+def test_value_invalid_for_obligation_fails_step_before_write(node, spark, tmp_path):
     manager = Folders(tmp_path)
     text, said = get_step_failure(run(node, manager, made(spark, "own/years")), "own__years")
     assert said["comity/causes"][0]["code"] == "obligation_column_invalid"
@@ -134,14 +134,14 @@ def test_a_value_that_meets_no_obligation_stops_the_step_before_the_write(node, 
     assert manager.got == []
 
 
-def test_a_store_in_memory_keeps_its_checkpoint(node, spark):
+def test_in_memory_io_manager_retains_spark_checkpoint(node, spark):
     manager = dg.InMemoryIOManager()
     assert run(node, manager, made(spark, "own/groups")).success
     (frame,) = manager.values.values()
     assert frame.count() == 3
 
 
-def test_a_lazy_frame_in_memory_may_change_and_has_no_labels(node, spark):
+def test_nondeterministic_in_memory_dataframe_loads_without_column_metadata(node, spark):
     @dg.asset(key=["listed", "lazy"])
     def lazy():
         frame = spark.sql(f"select id, email, now() as days from ({ROWS})")
@@ -165,7 +165,7 @@ def test_a_lazy_frame_in_memory_may_change_and_has_no_labels(node, spark):
         ),
     ],
 )
-def test_old_rows_beyond_the_permit_get_no_record(node, spark, tmp_path, key, old, said):
+def test_append_is_refused_if_existing_rows_violate_permit(node, spark, tmp_path, key, old, said):
     folder = tmp_path / key.partition("/")[2]
     spark.sql(f"select {old} from ({ROWS})").coalesce(1).write.parquet(str(folder))
     # Spark takes the columns of a folder from its first file.
@@ -177,7 +177,7 @@ def test_old_rows_beyond_the_permit_get_no_record(node, spark, tmp_path, key, ol
     assert said in get_step_failure(result, key.replace("/", "__"))[0]
 
 
-def test_an_io_manager_that_only_writes_gets_a_record_with_the_columns(node, spark, tmp_path):
+def test_write_only_io_manager_records_columns_without_content_hash(node, spark, tmp_path):
     class OnlyWrites(Folders):
         def load_input(self, context):
             raise NotImplementedError
@@ -187,7 +187,7 @@ def test_an_io_manager_that_only_writes_gets_a_record_with_the_columns(node, spa
     assert node.version("listed/written")["columns"] == ["id", "ward", "days"]
 
 
-def test_files_of_a_partition_are_hashed_as_bytes(node, spark, tmp_path):
+def test_partition_files_are_restricted_and_hashed(node, spark, tmp_path):
     class Files(dg.UPathIOManager):
         def dump_to_path(self, context, obj, path):
             obj.write.mode("overwrite").parquet(str(path))
@@ -202,7 +202,7 @@ def test_files_of_a_partition_are_hashed_as_bytes(node, spark, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:::pyspark")
-def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
+def test_streaming_and_pandas_on_spark_dataframes_are_refused(node, spark, tmp_path):
     @dg.asset(key=["listed", "stream"])
     def stream():
         return spark.readStream.format("rate").load()
@@ -218,7 +218,7 @@ def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
     assert manager.got == []
 
 
-def test_an_error_in_the_write_of_a_frame_shows_no_withheld_value(node, spark, tmp_path):
+def test_spark_write_error_leaks_no_withheld_values(node, spark, tmp_path):
     sql = f"select id, email, cast(email as int) as days from ({ROWS})"
     result = run(node, Folders(tmp_path), made(spark, "listed/failing", sql))
     said = str(result.all_events)

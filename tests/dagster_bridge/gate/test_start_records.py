@@ -78,7 +78,7 @@ def test_a_function_whose_start_is_denied_does_not_run(node: FakeNode, work: Wor
 
 
 @pytest.mark.quick
-def test_who_is_refused_after_a_permit_reads_why(node: FakeNode, work: Work) -> None:
+def test_refusal_after_permit_reports_its_cause(node: FakeNode, work: Work) -> None:
     node.decisions = {"released": [decide_execute, decide_refuse]}
     node.starts = [denied("not_permitted")]
     text, metadata = get_step_failure(materialize(node, work.asset(), resources=work.resources), "released")
@@ -88,7 +88,7 @@ def test_who_is_refused_after_a_permit_reads_why(node: FakeNode, work: Work) -> 
 
 
 @pytest.mark.quick
-def test_a_permit_that_expired_is_asked_for_again_before_the_function(node: FakeNode, work: Work) -> None:
+def test_expired_permit_is_requested_again_before_function_runs(node: FakeNode, work: Work) -> None:
     node.decisions = {"released": [decide_execute, make_restrict_decider(["time"])]}
     node.starts = [denied("permit_expired")]
     result = materialize(node, work.asset(), resources=work.resources)
@@ -96,7 +96,7 @@ def test_a_permit_that_expired_is_asked_for_again_before_the_function(node: Fake
     assert work.ran == 0
 
 
-def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
+def test_step_outlasting_its_permit_writes_under_original_start_record(
     node: FakeNode, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the function on nothing is asked for, and nothing could be begun."""
@@ -112,7 +112,7 @@ def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
 
 @pytest.mark.quick
 @pytest.mark.parametrize("governed", [["clinic-north.example/patients"], []])
-def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_newer_version(
+def test_step_fails_if_intent_changes_after_governed_input_was_loaded(
     node: FakeNode, work: Work, governed: list[str]
 ) -> None:
     @dg.asset
@@ -135,7 +135,7 @@ def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_n
 
 
 @pytest.mark.parametrize(("again", "starts"), [("ab" * 32, ["01", "02"]), ("cd" * 32, ["02", "03"])])
-def test_outputs_that_are_begun_when_a_permit_lapses_stay_begun_under_the_same_intent(
+def test_start_records_survive_permit_renewal_only_under_same_intent(
     node: FakeNode, work: Work, again: str, starts: list[str]
 ) -> None:
     @dg.multi_asset(outs={"left": dg.AssetOut(), "right": dg.AssetOut()})
@@ -160,7 +160,7 @@ def test_outputs_that_are_begun_when_a_permit_lapses_stay_begun_under_the_same_i
     assert [made[name]["comity/permit"][:2] for name in ("left", "right")] == expected
 
 
-def test_what_a_function_leaves_out_was_begun_and_nothing_more(node: FakeNode, work: Work) -> None:
+def test_skipped_optional_output_is_started_but_not_recorded(node: FakeNode, work: Work) -> None:
     @dg.multi_asset(outs={name: dg.AssetOut(is_required=False) for name in ("left", "right")})
     def either() -> Iterator[dg.Output[pd.DataFrame]]:
         yield dg.Output(TABLE, "right")
@@ -171,7 +171,7 @@ def test_what_a_function_leaves_out_was_begun_and_nothing_more(node: FakeNode, w
     assert [each.asset for each in node.materializations] == ["clinic-north.example/right"]
 
 
-def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNode, work: Work) -> None:
+def test_output_missing_from_permit_is_not_started_and_must_be_skipped(node: FakeNode, work: Work) -> None:
     @dg.multi_asset(outs={name: dg.AssetOut(is_required=False) for name in ("left", "right")})
     def either() -> Iterator[dg.Output[pd.DataFrame]]:
         for name in wanted:
@@ -194,7 +194,7 @@ def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNod
 
 
 @pytest.mark.quick
-def test_a_step_of_which_nothing_is_permitted_does_not_run(node: FakeNode, work: Work) -> None:
+def test_step_without_permitted_outputs_does_not_run(node: FakeNode, work: Work) -> None:
     def nothing(form: StepRequest) -> StepResponse:
         other = PermittedOutput("clinic-north.example/other", "", "execute", [], all_columns=True)
         return StepResponse("ab" * 32, "execute", [other], permit="9e" * 32)
@@ -205,7 +205,7 @@ def test_a_step_of_which_nothing_is_permitted_does_not_run(node: FakeNode, work:
     assert (work.ran, node.list_requests("/v1/starts", StartRequest)) == (0, [])
 
 
-def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> None:
+def test_unwritable_output_is_not_started(node: FakeNode, work: Work) -> None:
     """A name that makes no file, and an obligation that this version does not know."""
     node.decisions = {"released": make_restrict_decider(["time"], CodedReason("watermark"))}
     node.otherwise = decide_execute
@@ -216,7 +216,7 @@ def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> N
     assert (work.ran, node.list_requests("/v1/starts", StartRequest)) == (0, [])
 
 
-def test_a_function_that_writes_by_itself_is_begun_once(node: FakeNode, work: Work) -> None:
+def test_function_that_writes_directly_gets_one_start_record(node: FakeNode, work: Work) -> None:
     """As one does that has an external process do the work and returns what that reports."""
 
     @dg.asset(name="released")

@@ -73,7 +73,7 @@ defs = govern(dg.Definitions([table, rows]), purpose="survival_study")
 """
 
 
-async def test_the_process_of_a_step_loads_little(place: Path) -> None:
+async def test_step_process_imports_few_modules(place: Path) -> None:
     project = place / "project"
     project.mkdir()
     (project / "definitions.py").write_text(DEFINITIONS)

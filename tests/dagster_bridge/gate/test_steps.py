@@ -53,7 +53,7 @@ def plain_job(name: str, step: str, ran: list[str]) -> dg.JobDefinition:
 
 
 @pytest.mark.slow
-def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: list[str]) -> None:
+def test_permitted_asset_runs_and_reports_permit_in_metadata(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     def patients() -> int:
         ran.append("patients")
@@ -77,7 +77,7 @@ def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: list[str]
 
 
 @pytest.mark.slow
-def test_the_nearest_purpose_counts(node: FakeNode) -> None:
+def test_most_specific_purpose_takes_precedence(node: FakeNode) -> None:
     cohort = number_asset("cohort", metadata={"comity/purpose": "research"})
     invoices = number_asset("invoices")
     node.otherwise = decide_execute
@@ -91,7 +91,7 @@ def test_the_nearest_purpose_counts(node: FakeNode) -> None:
     ]
 
 
-def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
+def test_multi_asset_with_conflicting_purposes_is_rejected(node: FakeNode) -> None:
     """An intent has one purpose. So the definitions do not load, and the message names the assets."""
 
     def pair(op_tags: Any = None, **purposes: Any) -> dg.Definitions:
@@ -122,7 +122,7 @@ def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
             govern(definitions, home=node.home)
 
 
-def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: list[str]) -> None:
+def test_coroutines_and_async_generators_are_gated(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     async def refused_one() -> int:
         ran.append("refused_one")
@@ -143,7 +143,7 @@ def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: l
     }
 
 
-def test_a_subset_of_a_multi_asset_asks_only_for_what_is_selected(node: FakeNode) -> None:
+def test_multi_asset_subset_requests_only_selected_outputs(node: FakeNode) -> None:
     @dg.multi_asset(
         specs=[dg.AssetSpec("staged", deps=["raw"]), dg.AssetSpec("mart", deps=["staged"])], can_subset=True
     )
@@ -159,7 +159,7 @@ def test_a_subset_of_a_multi_asset_asks_only_for_what_is_selected(node: FakeNode
     assert form.inputs == [InputSpec("staged")]
 
 
-def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[str]) -> None:
+def test_ops_of_graph_asset_share_one_intent(node: FakeNode, ran: list[str]) -> None:
     @dg.op
     def clean(raw: int) -> int:
         ran.append("clean")
@@ -192,7 +192,7 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[s
 
 
 @pytest.mark.slow
-def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -> None:
+def test_intent_lists_static_output_and_input_partitions(node: FakeNode) -> None:
     sites = dg.StaticPartitionsDefinition(["north", "south"])
 
     visits = number_asset("visits", partitions_def=sites)
@@ -211,7 +211,7 @@ def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
+def test_dynamic_partition_range_uses_one_intent(node: FakeNode) -> None:
     charts = empty_asset(
         "charts",
         partitions_def=dg.DynamicPartitionsDefinition(name="patients"),
@@ -231,7 +231,7 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
 
 
 @pytest.mark.slow
-def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
+def test_multi_partition_key_is_sent_as_string(node: FakeNode) -> None:
     visits = empty_asset(
         "visits",
         partitions_def=dg.MultiPartitionsDefinition(
@@ -247,7 +247,7 @@ def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
 
 
 @pytest.mark.slow
-def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: list[str]) -> None:
+def test_asset_check_is_gated_and_declares_its_inputs(node: FakeNode, ran: list[str]) -> None:
     patients = number_asset("patients")
 
     @dg.asset_check(asset=patients)
@@ -267,7 +267,7 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: li
 
 
 @pytest.mark.slow
-def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
+def test_op_in_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
     nightly = plain_job("nightly", "export", ran)
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
     node.decisions = {"export": decide_refuse}
@@ -279,7 +279,7 @@ def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
     assert ran == ["export"]
 
 
-def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, ran: list[str]) -> None:
+def test_job_referenced_only_by_schedule_or_sensor_is_gated(node: FakeNode, ran: list[str]) -> None:
     nightly = plain_job("nightly", "export", ran)
     on_change = plain_job("on_change", "mail", ran)
 
@@ -295,7 +295,7 @@ def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, r
     assert ran == []
 
 
-def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: list[str]) -> None:
+def test_op_defined_without_decorator_is_gated(node: FakeNode, ran: list[str]) -> None:
     def compute(*given: Any) -> Any:  # Dagster allows no annotation of ours on a context
         ran.append("bare")
         yield dg.Output(1, "result")
@@ -314,7 +314,7 @@ def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: list[str])
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_an_observation_is_gated(node: FakeNode, ran: list[str]) -> None:
+def test_observable_source_asset_is_gated(node: FakeNode, ran: list[str]) -> None:
     @dg.observable_source_asset
     def upstream() -> dg.DataVersion:
         ran.append("upstream")
@@ -331,7 +331,7 @@ def test_an_observation_is_gated(node: FakeNode, ran: list[str]) -> None:
     assert ran == ["upstream"]
 
 
-def test_a_test_may_still_call_an_assets_function(node: FakeNode, ran: list[str]) -> None:
+def test_direct_invocation_of_asset_does_not_contact_node(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     def doubled(context: dg.AssetExecutionContext, number: int) -> int:
         ran.append("doubled")
@@ -342,7 +342,7 @@ def test_a_test_may_still_call_an_assets_function(node: FakeNode, ran: list[str]
     assert node.calls == []
 
 
-def test_declared_columns_are_asked_for(node: FakeNode) -> None:
+def test_step_request_includes_declared_columns(node: FakeNode) -> None:
     schema = dg.TableSchema(columns=[dg.TableColumn("time", "int"), dg.TableColumn("sex", "int")])
 
     released = number_asset("released", metadata={"dagster/column_schema": schema})
@@ -352,7 +352,7 @@ def test_declared_columns_are_asked_for(node: FakeNode) -> None:
 
 
 @pytest.mark.slow
-def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
+def test_partner_input_uses_fully_qualified_asset_name(node: FakeNode) -> None:
     partner = dg.AssetSpec("north_released", metadata={"comity/asset": "clinic-north.example/released"})
 
     pooled = empty_asset("pooled", deps=[partner])
@@ -362,9 +362,7 @@ def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
 
 
 @pytest.mark.slow
-def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_so(
-    node: FakeNode, ran: list[str]
-) -> None:
+def test_unverified_input_is_refused_when_unbound_reads_is_refuse(node: FakeNode, ran: list[str]) -> None:
     def pair() -> list[dg.AssetsDefinition]:
         # Each time anew: an op keeps the gate that it got first.
         released = number_asset("released")
@@ -386,7 +384,7 @@ def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_s
     ]
 
 
-def test_a_self_made_materialization_event_is_refused(node: FakeNode) -> None:
+def test_manually_yielded_materialization_event_is_refused(node: FakeNode) -> None:
     @dg.asset
     def released() -> Iterator[object]:
         yield dg.AssetMaterialization("somebody_elses")

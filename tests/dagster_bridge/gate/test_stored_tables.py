@@ -43,7 +43,7 @@ class Described(pd.DataFrame):
     _metadata = ["first"]  # noqa: RUF012  # as pandas documents it
 
 
-def test_a_data_frame_keeps_its_class_its_index_and_its_types() -> None:
+def test_restricted_dataframe_keeps_subclass_index_and_dtypes() -> None:
     frame = pd.DataFrame(
         {
             "id": ["b", "a", "c"],
@@ -70,7 +70,7 @@ def test_a_data_frame_keeps_its_class_its_index_and_its_types() -> None:
         restriction.restrict_table(described, permit(names), preserve_type=True)
 
 
-def test_other_tables_keep_their_class_and_their_types() -> None:
+def test_restricted_polars_arrow_and_duckdb_tables_keep_their_types() -> None:
     levels = pl.Series(["low"], dtype=pl.Enum(["low", "high"]))
     frame = pl.DataFrame({"name": ["Ada"], "days": [14], "level": levels})
     table = pa.table({"name": ["Ada"], "days": [14], "level": pa.array(["low"], pa.string_view())})
@@ -89,7 +89,7 @@ def test_other_tables_keep_their_class_and_their_types() -> None:
         assert connection.sql("FROM kept").fetchall() == [(None, 14)]
 
 
-def test_an_io_manager_gets_the_metadata_that_the_event_log_does_not_get(node: FakeNode) -> None:
+def test_io_manager_receives_metadata_withheld_from_event_log(node: FakeNode) -> None:
     got: dict[str, Any] = {}
     people = pd.DataFrame({"name": ["Ada"], "days": [3]})
 
@@ -170,7 +170,7 @@ GROWING = {
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("store", [Folder, Lines, Rows])
-def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
+def test_existing_rows_are_checked_against_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
     manager, answer = store(UPath(tmp_path)), node.handle_request
     node.handle_request = lambda method, path, body: (
         PermitValues() if path == "/v1/values" else answer(method, path, body)
@@ -200,7 +200,7 @@ def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: 
         assert (tmp_path / "withheld.csv").read_text().splitlines()[-1] == ",35,False"
 
 
-def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Path) -> None:
+def test_write_is_refused_if_store_loads_non_table_or_withheld_values(node: FakeNode, tmp_path: Path) -> None:
     old = pd.DataFrame({"name": ["Ada"], "days": [3]})
     loads = {
         "query": pl.from_pandas(old).lazy(),
@@ -230,7 +230,7 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flagged", [FLAGGED, CodedReason("without_flagged", {"columns": "out"})])
-def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
+def test_existing_forbidden_row_is_detected_when_row_count_matches(
     node: FakeNode, tmp_path: Path, flagged: CodedReason
 ) -> None:
     class Merging(Rows):
@@ -246,7 +246,7 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
 
 
 @pytest.mark.slow
-def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tmp_path: Path) -> None:
+def test_rows_filtered_from_written_file_are_counted_as_withheld(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def people() -> WrittenFile:
         pd.DataFrame({"name": list("abc"), "out": [False, True, False]}).to_parquet(tmp_path / "made.parquet")
@@ -261,7 +261,7 @@ def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tm
     ]
 
 
-async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(place: Path) -> None:
+async def test_append_is_refused_if_filter_list_cannot_be_checked_on_existing_rows(place: Path) -> None:
     def test(home: Path) -> None:
         def run(name: str, table: pd.DataFrame, **metadata: str) -> dg.ExecuteInProcessResult:
             made = dg.asset(key=name.split("/"), metadata=metadata)(lambda: table)

@@ -102,7 +102,7 @@ async def beside_a_node(place: Path, test: Callable[[NodeDirectory], None]) -> N
         await in_thread(test, house.home)
 
 
-def test_one_subject_has_one_text() -> None:
+def test_equivalent_subject_ids_normalize_to_same_string() -> None:
     same = (4711, "4711", 4711.0, " 4711 ", "4711.0", "4.711e+3", Decimal("4711.00"))
     assert set(map(canonicalize_subject, same)) == {"4711"}
     assert [canonicalize_subject(each) for each in ("04711", "4711.5", "1.5e+0")] == [
@@ -123,7 +123,7 @@ def test_one_subject_has_one_text() -> None:
 
 
 @pytest.mark.slow
-async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_in_audit_docs_run_as_written(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def typed(command: str) -> str:
         if "FINGERPRINT" in command:
             shown = run_comity("coalition", "show", "--json", "--home", "node").json
@@ -156,7 +156,7 @@ async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:
+async def test_every_store_indexes_only_written_rows(place: Path) -> None:
     # The policy withholds groups of `inst` with few rows: here the last row.
     lung = pd.DataFrame({name: [1] * 5 + [99] for name in COLUMNS} | {"time": [1, 2, 3, 4, 4, 99]})
     floats = pd.DataFrame({"id": [12345678901.0, None]})
@@ -208,7 +208,7 @@ async def test_each_partition_has_its_own_index(place: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> None:
+async def test_version_that_cannot_be_indexed_is_not_committed(place: Path) -> None:
     lung = pd.DataFrame({name: [1] * 5 for name in COLUMNS})
     ran: list[str] = []
 
@@ -260,7 +260,7 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
 
 
 @pytest.mark.slow
-async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
+async def test_why_reports_missing_or_modified_index(place: Path) -> None:
     def test(home: NodeDirectory) -> None:
         names = ("changed", "emptied", "lost", "sound")
         assets = [deciding(f"plain/{name}", pd.DataFrame({"id": [1, 2]})) for name in names]
@@ -306,7 +306,7 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
+async def test_worker_uploads_index_without_leaking_subject_id(
     place: Path, monkeypatch: pytest.MonkeyPatch, log: list[Any]
 ) -> None:
     monkeypatch.setattr(subject_client, "CHUNK_BYTES", 100)
@@ -354,7 +354,7 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
                 )
 
 
-def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
+def test_index_upload_accepts_repeated_parts_and_rejects_inconsistent_parts(tmp_path: Path) -> None:
     home, digest = NodeDirectory(tmp_path), hashlib.sha256(b"abcd").digest()
     first, last = (
         IndexPartRequest(CODE_DIGEST, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd"))

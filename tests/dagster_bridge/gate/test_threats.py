@@ -86,9 +86,7 @@ class Telltale:
 
 
 @pytest.mark.slow
-def test_no_value_reaches_the_event_log_through_an_exception_of_its_own(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_exception_raised_by_cell_value_does_not_leak_into_event_log(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def released() -> Any:
         return pd.DataFrame({"time": [1, Telltale()]})
@@ -108,7 +106,7 @@ ACTS: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("act", ACTS)
-def test_no_error_of_a_library_is_chained_or_quoted(act: str) -> None:
+def test_library_errors_do_not_leak_values_into_traceback(act: str) -> None:
     with pytest.raises(UnwritableError) as caught:
         ACTS[act]()
     shown = "".join(traceback.format_exception(caught.value))
@@ -119,7 +117,7 @@ def test_no_error_of_a_library_is_chained_or_quoted(act: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_check_that_reads_a_governed_asset_by_itself_is_refused_if_definitions_say_so(
+def test_check_with_unverified_read_is_refused_when_unbound_reads_is_refuse(
     node: FakeNode, tmp_path: Path
 ) -> None:
     ran: list[str] = []
@@ -149,7 +147,7 @@ FORGED = {"comity/outcome": "execute", "comity/permit": "ff" * 32}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("decide", [decide_execute, make_restrict_decider(["time"])])
-def test_a_materialization_that_is_reported_through_the_context_is_refused(
+def test_materialization_logged_through_context_is_refused(
     node: FakeNode, tmp_path: Path, decide: Any
 ) -> None:
     @dg.asset
@@ -165,9 +163,7 @@ def test_a_materialization_that_is_reported_through_the_context_is_refused(
     assert get_materialization_metadata(result) == {}
 
 
-def test_what_is_reported_through_the_context_is_narrowed_like_a_result(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_observation_logged_through_context_is_redacted(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def released(context: dg.AssetExecutionContext) -> pd.DataFrame:
         context.log_event(dg.AssetObservation("released", metadata={"preview": SECRET}))
@@ -196,7 +192,7 @@ def reporting(way: str, event: dg.AssetMaterialization) -> dg.JobDefinition:
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("way", ["log_event", "yield"])
-def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: str) -> None:
+def test_ungoverned_step_cannot_report_materialization_of_governed_asset(node: FakeNode, way: str) -> None:
     node.set_governed_patterns(f"{MEMBER}/released")
     for event, code in (
         (dg.AssetMaterialization("released"), "materialization_not_an_output"),
@@ -216,7 +212,7 @@ def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: 
 @pytest.mark.parametrize(
     "decide", [decide_execute, lambda form: StepResponse(intent="", outcome="ungoverned")]
 )
-def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide: Any) -> None:
+def test_output_with_forged_comity_metadata_is_refused(node: FakeNode, tmp_path: Path, decide: Any) -> None:
     @dg.asset
     def released() -> dg.Output[pd.DataFrame]:
         return dg.Output(pd.DataFrame({"time": [1]}), metadata=FORGED)
@@ -230,7 +226,7 @@ def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide
 
 
 @pytest.mark.slow
-def test_a_partition_is_not_read_as_another_asset(node: FakeNode, tmp_path: Path) -> None:
+def test_partition_file_cannot_be_read_as_another_asset(node: FakeNode, tmp_path: Path) -> None:
     got: list[object] = []
 
     @dg.asset(partitions_def=dg.StaticPartitionsDefinition(["north"]))
@@ -270,7 +266,7 @@ class Coded(pa.ExtensionType):
 
 
 @pytest.mark.parametrize("mode", ["restrict", "execute"])
-def test_a_dictionary_behind_an_extension_type_keeps_no_withheld_value(mode: Any) -> None:
+def test_dictionary_in_extension_type_cannot_leak_withheld_values(mode: Any) -> None:
     codes = pa.array([0, 0, 0, 1], pa.int32())
     coded = pa.DictionaryArray.from_arrays(codes, pa.array(["kept", SECRET]))
     table = pa.table({"age": pa.ExtensionArray.from_storage(Coded(), coded), "inst": [1, 1, 1, 2]})
@@ -304,7 +300,7 @@ def loaded(folder: Path, node: FakeNode, **options: Any) -> Any:
     return defs.load_asset_value("released", python_type=pd.DataFrame)
 
 
-def test_a_refused_record_leaves_the_last_good_file(
+def test_previous_file_is_preserved_when_node_refuses_record(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert is_written(node, 1, files(tmp_path))
@@ -319,7 +315,7 @@ def test_a_refused_record_leaves_the_last_good_file(
     assert [cause.code for cause in said.causes] == ["adverse_held"]
 
 
-def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
+def test_recorded_but_uncommitted_version_is_committed_on_next_read(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resources = files(tmp_path, publish=["released"])
@@ -338,7 +334,7 @@ def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moved", [0, 1])
-def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, moved: int) -> None:
+def test_interrupted_file_swap_is_completed_on_next_read(node: FakeNode, tmp_path: Path, moved: int) -> None:
     assert is_written(node, 1, files(tmp_path))
     own = tmp_path / "own"
     pair = [own / "released.parquet", own / "released.parquet.comity"]
@@ -351,7 +347,7 @@ def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, m
 
 
 @pytest.mark.slow
-def test_left_over_bytes_are_taken_away_after_a_day(node: FakeNode, tmp_path: Path) -> None:
+def test_stale_staged_files_are_deleted_on_next_write(node: FakeNode, tmp_path: Path) -> None:
     folder = tmp_path / "own" / ".next"
     folder.mkdir(parents=True)
     old, young = (folder / f"released.parquet.{digit * 16}" for digit in "01")
@@ -365,7 +361,7 @@ def test_left_over_bytes_are_taken_away_after_a_day(node: FakeNode, tmp_path: Pa
 # Columns that are not declared
 
 
-def test_an_empty_column_schema_declares_nothing(node: FakeNode, tmp_path: Path) -> None:
+def test_empty_column_schema_is_treated_as_undeclared(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset(metadata={"dagster/column_schema": dg.TableSchema(columns=[])})
     def released() -> pd.DataFrame:
         return pd.DataFrame({"x": [1]})
@@ -382,7 +378,7 @@ def large(columns: int = 2, rows: int = 1_000_000) -> bytes:
     return serialize_table(pa.table({f"c{number}": zeros for number in range(columns)}), "parquet")
 
 
-def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
+def test_small_parquet_file_with_many_rows_is_subject_to_read_limits() -> None:
     data = large()
     assert len(data) < 20_000
     with pytest.raises(UnwritableError, match="uses more than 1000000 bytes"):
@@ -394,7 +390,7 @@ def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
 
 
 @pytest.mark.slow
-def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
+def test_small_parquet_file_with_repeated_long_value_exceeds_memory_limit() -> None:
     long = pa.array(["x" * 1_000]).take(pa.array(np.zeros(20_000, dtype="int64")))
     data = serialize_table(pa.table({"a": long}), "parquet")
     assert len(data) < 100_000
@@ -403,14 +399,14 @@ def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
     assert caught.value.cause.code == "table_too_large"
 
 
-def test_short_lines_of_a_wide_csv_file_are_counted_as_wide() -> None:
+def test_short_rows_of_wide_csv_count_at_full_width_toward_memory_limit() -> None:
     data = ("a" + ",a".join(str(n) for n in range(1_000)) + "\n" + "1\n" * 10_000).encode()
     with pytest.raises(UnwritableError, match="uses more than"):
         parse_table(data, "csv", as_arrow=False, bounds=ReadLimits(1_000_000))
 
 
 @pytest.mark.slow
-def test_a_partners_large_table_is_refused_and_may_be_allowed(node: FakeNode, tmp_path: Path) -> None:
+def test_partner_table_larger_than_partner_bytes_max_is_refused(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = decide_execute
     wide = table_asset("released", pa.table({"a": np.zeros(100_000, dtype="int64")}))
     assert materialize(node, wide, resources=files(tmp_path, publish=["released"])).success
@@ -435,9 +431,7 @@ def test_a_partners_large_table_is_refused_and_may_be_allowed(node: FakeNode, tm
 # Reads, in words
 
 
-def test_a_file_that_is_not_there_yet_is_no_refusal_and_may_be_tried_again(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_missing_input_file_is_reported_as_unavailable_and_retried(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset(ins={"table": dg.AssetIn(["later"])}, retry_policy=dg.RetryPolicy(max_retries=1))
     def pooled(table: pd.DataFrame) -> pd.DataFrame:
         return table
@@ -452,7 +446,7 @@ def test_a_file_that_is_not_there_yet_is_no_refusal_and_may_be_tried_again(
 
 
 @pytest.mark.slow
-def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> None:
+def test_refused_read_reports_partition(node: FakeNode, tmp_path: Path) -> None:
     days = dg.StaticPartitionsDefinition(["1", "2"])
 
     @dg.asset(partitions_def=days)
@@ -474,7 +468,7 @@ def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> N
     assert metadata["comity/partition"] == "2"
 
 
-def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.CaptureFixture[str]) -> None:
+def test_run_log_reports_waiting_for_quorum(node: FakeNode, capfd: pytest.CaptureFixture[str]) -> None:
     def held(form: StepRequest) -> StepResponse:
         return StepResponse(
             intent=compute_fake_intent_id(form), outcome="held", votes={"south.example": "silent"}
@@ -495,7 +489,7 @@ def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.Capt
     )
 
 
-def test_without_dagster_the_import_says_what_to_install() -> None:
+def test_import_without_dagster_suggests_installing_extra() -> None:
     code = (
         "import importlib.util as u, sys\n"
         "find = u.find_spec\n"
@@ -510,7 +504,7 @@ def test_without_dagster_the_import_says_what_to_install() -> None:
 
 
 @pytest.mark.slow
-def test_reads_name_the_partition_to_the_node(node: FakeNode, tmp_path: Path) -> None:
+def test_read_request_includes_asset_and_partition(node: FakeNode, tmp_path: Path) -> None:
     """The fake's ledger is by partition; what it is asked is what it looks at."""
     asked: list[ReadRequest] = []
     node.on_read = asked.append

@@ -68,7 +68,7 @@ def _pipeline() -> list[dg.AssetsDefinition]:
     return [raw, doubled, pair, dg.graph_asset(name="counted")(graph), later, positive, failing]
 
 
-def test_event_logs_are_equal_with_and_without(node: FakeNode) -> None:
+def test_event_log_is_identical_with_and_without_govern(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
     governed = materialize(node, *_pipeline())
     assert len(node.steps) >= 8
@@ -79,7 +79,7 @@ def test_event_logs_are_equal_with_and_without(node: FakeNode) -> None:
     assert normalize_event_log(materialize(node, *_pipeline())) != normalize_event_log(plain)
 
 
-def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> None:
+def test_governed_asset_does_not_affect_ungoverned_assets_in_same_run(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
     node.decisions = {"later": decide_execute}
     governed = materialize(node, *_pipeline(), unbound_reads="allow")
@@ -87,7 +87,7 @@ def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> Non
     assert theirs == [each for each in normalize_event_log(plain) if '"step_key": "later"' not in each]
 
 
-def test_while_the_node_is_down_what_its_list_does_not_name_runs_as_before(home: Path) -> None:
+def test_ungoverned_assets_run_unchanged_while_node_is_down(home: Path) -> None:
     node = FakeNode(home)
     node.set_governed_patterns("clinic-north.example/released", "clinic-south.example/**")
     down = materialize(node, *_pipeline())
@@ -117,7 +117,7 @@ def _chain() -> list[dg.AssetsDefinition]:
 @pytest.mark.parametrize(
     "pattern", ["clinic-north.example/released", "*/released", "clinic-north.example/rel*"]
 )
-def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) -> None:
+def test_governed_asset_fails_while_node_is_down(home: Path, pattern: str) -> None:
     node = FakeNode(home)
     node.set_governed_patterns(pattern)
     matches = not pattern.endswith("rel*")  # a star stands for a whole part, never for a piece of one
@@ -127,7 +127,7 @@ def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) 
         assert "No Comity node is listening" in get_step_failure(result, "released")[0]
 
 
-def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeNode, home: Path) -> None:
+def test_descendant_of_governed_asset_fails_while_node_is_down(node: FakeNode, home: Path) -> None:
     with dg.DagsterInstance.ephemeral() as instance:
         node.set_governed_patterns("clinic-north.example/released")
         assert materialize(node, *_chain(), instance=instance).success
@@ -143,7 +143,7 @@ def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeN
 @pytest.mark.quick
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("content", ["{", "[]", '{"patterns": ["a"]}', '{"member": 1, "patterns": []}'])
-def test_a_list_that_cannot_be_read_rules_nothing_out(home: Path, content: str) -> None:
+def test_corrupt_governed_asset_list_fails_closed(home: Path, content: str) -> None:
     (home / "governed.json").write_text(content)
     assert (
         "No Comity node is listening" in get_step_failure(materialize(FakeNode(home), *_chain()), "menu")[0]

@@ -52,7 +52,7 @@ async def typed(home: Path, *words: str) -> str:
 
 
 @pytest.mark.slow
-async def test_a_class_ends_only_where_comity_sees_the_columns(place: Path) -> None:
+async def test_class_stops_propagating_only_when_columns_are_inspected(place: Path) -> None:
     ran: list[str] = []
 
     def writing(name: str, **metadata: str) -> dg.AssetsDefinition:
@@ -114,7 +114,9 @@ class Growing(dg.IOManager):
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_counted", [True, False], ids=["a frame", "a dict of lists"])
-async def test_older_rows_of_a_store_have_not_met_the_newest_list(place: Path, *, is_counted: bool) -> None:
+async def test_existing_rows_in_store_do_not_satisfy_latest_filter_list(
+    place: Path, *, is_counted: bool
+) -> None:
     parts = [
         dg.asset(name="hidden")(lambda: pd.DataFrame({"id": [1, 2]})),
         dg.asset(name="history", io_manager_key="growing")(
@@ -150,7 +152,7 @@ FILES = {
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dbt")
-async def test_older_rows_of_a_model_have_not_met_the_newest_list(
+async def test_existing_rows_of_dbt_model_do_not_satisfy_latest_filter_list(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)

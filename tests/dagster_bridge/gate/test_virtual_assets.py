@@ -61,7 +61,7 @@ def pipeline(database: Path, rows: list[int]) -> list[Any]:
     return [patients, released, unseen, shown, inner, card, *readers]
 
 
-async def test_no_record_names_other_versions_than_a_view_shows(place: Path) -> None:
+async def test_virtual_asset_is_recorded_with_current_sources_or_refused(place: Path) -> None:
     rows, stored = [10], place / "stored"
     parts = pipeline(place / "data.duckdb", rows)
     async with run_solo_node(place) as house:

@@ -174,7 +174,7 @@ def between_ops() -> dg.AssetsDefinition:
     ],
     ids=lambda form: form.__name__,
 )
-def test_what_a_function_says_of_withheld_values_is_kept_out_of_the_event_log(
+def test_metadata_of_restricted_output_is_removed_from_event_log(
     node: FakeNode, tmp_path: Path, form: Callable[[], dg.AssetsDefinition]
 ) -> None:
     result = run(node, tmp_path, form())
@@ -191,9 +191,7 @@ def test_what_a_function_says_of_withheld_values_is_kept_out_of_the_event_log(
     assert SECRET in said(run(node, tmp_path, form(), decide=decide_execute))
 
 
-def test_a_permit_for_declared_columns_keeps_out_what_is_said_of_others(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_metadata_is_removed_when_undeclared_columns_are_withheld(node: FakeNode, tmp_path: Path) -> None:
     columns = dg.TableSchema(columns=[dg.TableColumn("time")])
 
     def declared(columns_made: list[str]) -> dg.AssetsDefinition:
@@ -209,7 +207,7 @@ def test_a_permit_for_declared_columns_keeps_out_what_is_said_of_others(
     assert SECRET in said(run(node, tmp_path, declared(["time"]), decide=decide_execute))
 
 
-def test_a_data_version_stays(node: FakeNode, tmp_path: Path) -> None:
+def test_data_version_is_preserved_under_restriction(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def released() -> dg.Output[pd.DataFrame]:
         return dg.Output(people(), data_version=dg.DataVersion("seven"))
@@ -219,9 +217,7 @@ def test_a_data_version_stays(node: FakeNode, tmp_path: Path) -> None:
     assert (event.materialization.tags or {})["dagster/data_version"] == "seven"
 
 
-def test_a_neighbour_in_another_store_keeps_what_the_bridge_says_of_it(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_sibling_output_keeps_comity_metadata_but_loses_user_metadata(node: FakeNode, tmp_path: Path) -> None:
     def decide(form: Any) -> Any:
         answer = decide_execute(form)
         left, right = answer.outputs
@@ -245,7 +241,7 @@ def test_a_neighbour_in_another_store_keeps_what_the_bridge_says_of_it(
     assert SECRET not in said(result)
 
 
-def test_a_type_that_reports_on_values_does_not_go_with_a_restriction(node: FakeNode, tmp_path: Path) -> None:
+def test_custom_type_check_is_refused_under_restriction(node: FakeNode, tmp_path: Path) -> None:
     def described(_: Any, value: Any) -> dg.TypeCheck:
         return dg.TypeCheck(success=True, metadata={"largest": str(value["name"].max()), "all": SECRET})
 
@@ -277,7 +273,7 @@ def odd(kind: str) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("kind", ["mixed", "permitted", "shapes"])
-def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path: Path, kind: str) -> None:
+def test_write_error_reports_column_without_leaking_values(node: FakeNode, tmp_path: Path, kind: str) -> None:
     released = frame_asset(odd(kind))
     groups = CodedReason("min_group_rows", {"column": "name", "rows": 1})
     result = run(node, tmp_path, released, decide=make_restrict_decider(["time"], groups))
@@ -289,7 +285,7 @@ def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path:
     assert not list(tmp_path.rglob("*.parquet"))
 
 
-def test_a_table_that_a_format_cannot_hold_shows_no_value(node: FakeNode, tmp_path: Path) -> None:
+def test_unsupported_parquet_type_error_leaks_no_values(node: FakeNode, tmp_path: Path) -> None:
     released = arrow_asset(
         pa.table({"time": pa.array([10**30], pa.decimal256(60, 0)).view(pa.decimal256(60, 0))})
     )
@@ -312,7 +308,7 @@ NESTED = {
 
 
 @pytest.mark.parametrize("kind", NESTED)
-def test_a_field_inside_of_a_permitted_column_is_not_let_through(
+def test_column_with_nested_fields_is_refused_under_restriction(
     node: FakeNode, tmp_path: Path, kind: str
 ) -> None:
     released = arrow_asset(pa.table({"time": NESTED[kind], "name": [SECRET]}))
@@ -322,7 +318,7 @@ def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     assert not list(tmp_path.rglob("*.parquet"))
 
 
-def test_lists_of_plain_values_and_whole_tables_may_nest(node: FakeNode, tmp_path: Path) -> None:
+def test_scalar_lists_and_unrestricted_nested_columns_are_allowed(node: FakeNode, tmp_path: Path) -> None:
     released = arrow_asset(pa.table({"time": [[1, 2]], "name": [SECRET]}))
     assert run(node, tmp_path, released).success
     assert pq.read_table(tmp_path / "released.parquet").to_pydict() == {"time": [[1, 2]]}
@@ -332,7 +328,7 @@ def test_lists_of_plain_values_and_whole_tables_may_nest(node: FakeNode, tmp_pat
     assert pq.read_table(tmp_path / "released.parquet").column("structure").to_pylist()[0]["n"] == 1
 
 
-def test_no_schema_metadata_of_any_depth_is_written(node: FakeNode, tmp_path: Path) -> None:
+def test_schema_metadata_is_stripped_at_every_depth(node: FakeNode, tmp_path: Path) -> None:
     note = {"note": SECRET}
     inner = pa.field("n", pa.int64(), metadata=note)
     kinds = {
@@ -363,7 +359,7 @@ def test_no_schema_metadata_of_any_depth_is_written(node: FakeNode, tmp_path: Pa
 
 
 @pytest.mark.parametrize("index", ["plain", "labels", "rows left out", "named", "several"])
-def test_an_index_that_is_not_permitted_is_never_written(node: FakeNode, tmp_path: Path, index: str) -> None:
+def test_unpermitted_dataframe_index_is_never_written(node: FakeNode, tmp_path: Path, index: str) -> None:
     frame = people()
     if index == "labels":
         frame.index = pd.Index([SECRET, "b", "c"])
@@ -388,7 +384,7 @@ def test_an_index_that_is_not_permitted_is_never_written(node: FakeNode, tmp_pat
 
 
 @pytest.mark.quick
-def test_values_between_ops_are_private(node: FakeNode, tmp_path: Path) -> None:
+def test_intermediate_values_are_stored_in_private_directory(node: FakeNode, tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
         assert run(node, tmp_path / "own", between_ops()).success
@@ -405,7 +401,7 @@ def test_values_between_ops_are_private(node: FakeNode, tmp_path: Path) -> None:
     assert all(".intermediate" in path.parts for path in held)
 
 
-def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path) -> None:
+def test_success_and_failure_hooks_still_run(node: FakeNode, tmp_path: Path) -> None:
     seen: list[tuple[str, str]] = []
 
     @dg.success_hook
@@ -432,14 +428,14 @@ def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path)
     assert SECRET not in said(result)
 
 
-def test_what_an_ungoverned_function_says_is_kept(node: FakeNode) -> None:
+def test_metadata_of_ungoverned_asset_is_preserved(node: FakeNode) -> None:
     for form in (as_output, through_the_context, as_a_coroutine):
         governed, plain = materialize(node, form()), dg.materialize([form()])
         assert normalize_event_log(governed) == normalize_event_log(plain)
         assert SECRET in said(governed)
 
 
-def test_the_bridge_logs_no_value_itself(
+def test_withheld_values_are_not_logged_or_sent_to_node(
     node: FakeNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG, logger="comity"):

@@ -64,7 +64,7 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, node: str, token: str, ca: st
 
 
 @pytest.mark.slow
-def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
+def test_worker_output_survives_node_crash_and_lost_responses(
     node: OrganizationProcess, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     access = read_worker_access(node.run_command("worker", "issue", "etl", "--asset", "**")["variables"])
@@ -102,7 +102,7 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
     assert [each["generation"] for each in lineage["actuations"]] == [1, 1]
 
 
-def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
+def test_worker_logs_wait_for_node_and_waits_only_once(
     place: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     home = create_coalition(place, SOLO)[NORTH]
@@ -124,7 +124,7 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
 
 
 @pytest.mark.slow
-def test_a_command_of_a_worker_is_governed_too(node: OrganizationProcess, tmp_path: Path) -> None:
+def test_exec_on_worker_is_governed(node: OrganizationProcess, tmp_path: Path) -> None:
     variables = node.run_command("worker", "issue", "r", "--asset", "plain/a")["variables"]
     intent = tmp_path / "make.toml"
     work = ("--", "sh", "-c", 'echo "inst\n1" >"$COMITY_OUTPUT_MADE"')
@@ -145,9 +145,7 @@ NOBODY = 65_534
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can work as another user")
 @pytest.mark.slow
-def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys(
-    node: OrganizationProcess,
-) -> None:
+def test_other_os_user_can_use_worker_token_but_cannot_read_keys(node: OrganizationProcess) -> None:
     access = read_worker_access(node.run_command("worker", "issue", "dagster", "--asset", "**")["variables"])
     assert access is not None
     # The first request imports what the other user may not be able to read.

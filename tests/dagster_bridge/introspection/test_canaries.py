@@ -32,7 +32,7 @@ def plain(context: dg.AssetExecutionContext) -> int:
     return 1
 
 
-def test_an_op_keeps_its_function_in_one_attribute() -> None:
+def test_op_stores_its_function_in_compute_fn() -> None:
     before = plain.op.compute_fn
     assert plain.op._compute_fn is before
     assert plain.op.with_replaced_properties(name="renamed").compute_fn is before
@@ -46,14 +46,14 @@ def test_a_decorated_function_can_be_replaced_in_its_wrapper() -> None:
     assert other.has_context_arg()
 
 
-def test_wrappers_without_a_context_keep_their_kind() -> None:
+def test_replacing_function_preserves_no_context_wrapper_type() -> None:
     from dagster._core.definitions.decorators.op_decorator import NoContextDecoratedOpFunction
 
     function = NoContextDecoratedOpFunction(decorated_fn=lambda context: 1)
     assert type(function._replace(decorated_fn=lambda context: 2)) is NoContextDecoratedOpFunction
 
 
-def test_dagster_asks_the_function_what_kind_it_is() -> None:
+def test_dagster_inspects_whether_function_is_generator_or_async() -> None:
     from dagster._core.execution.plan import compute_generator
 
     source = inspect.getsource(compute_generator.create_op_compute_wrapper)
@@ -62,7 +62,7 @@ def test_dagster_asks_the_function_what_kind_it_is() -> None:
 
 
 @pytest.mark.slow
-def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else() -> None:
+def test_current_step_is_available_only_inside_steps() -> None:
     seen: list[str] = []
 
     def note() -> None:
@@ -101,7 +101,7 @@ def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else
 
 
 @pytest.mark.slow
-def test_a_step_knows_its_assets_its_attempt_and_its_graph() -> None:
+def test_step_context_exposes_assets_attempt_and_graph() -> None:
     found: list[object] = []
 
     @dg.op
@@ -149,7 +149,7 @@ def test_targets_of_schedules_and_sensors_can_be_read() -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_a_source_assets_observation_is_looked_up_when_it_becomes_an_op() -> None:
+def test_source_asset_observe_fn_can_be_replaced_before_job_is_built() -> None:
     @dg.observable_source_asset
     def source() -> dg.DataVersion:
         return dg.DataVersion("1")
@@ -167,7 +167,7 @@ def test_a_source_assets_observation_is_looked_up_when_it_becomes_an_op() -> Non
     assert ran == [1]
 
 
-def test_every_way_to_load_an_input_of_a_step_goes_through_one_function() -> None:
+def test_all_input_loading_goes_through_one_function() -> None:
     from dagster._core.execution.plan import inputs
 
     source = inspect.getsource(inputs)
@@ -177,7 +177,7 @@ def test_every_way_to_load_an_input_of_a_step_goes_through_one_function() -> Non
 
 
 @pytest.mark.slow
-def test_what_a_function_attaches_can_be_taken_out_before_dagster_looks_at_it() -> None:
+def test_attached_asset_metadata_can_be_dropped_before_dagster_reads_it() -> None:
     taken: list[str] = []
 
     @dg.asset
@@ -193,7 +193,7 @@ def test_what_a_function_attaches_can_be_taken_out_before_dagster_looks_at_it() 
     assert (taken, set(event.metadata)) == (["asset"], {"path", "output"})
 
 
-def test_types_of_dagster_itself_report_no_values() -> None:
+def test_only_custom_dagster_types_can_report_values() -> None:
     for plain in (int, str, pd.DataFrame, dict[str, pd.DataFrame], list[int], pd.DataFrame | None, Any, None):
         assert not dagster_internals.has_custom_type_check(dg_type_of(plain)), plain
     own = dg.DagsterType(lambda _, __: True, "own")
@@ -208,7 +208,7 @@ def dg_type_of(annotation: Any) -> dg.DagsterType:
 
 
 @pytest.mark.slow
-def test_a_run_knows_the_code_location_that_it_was_started_from() -> None:
+def test_run_origin_exposes_code_location() -> None:
     from dagster._core import remote_origin
 
     assert "repository_origin" in remote_origin.RemoteJobOrigin.__annotations__
@@ -226,7 +226,7 @@ def test_a_run_knows_the_code_location_that_it_was_started_from() -> None:
     assert step == [""]
 
 
-def test_an_unknown_dagster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_unsupported_dagster_version(monkeypatch: pytest.MonkeyPatch) -> None:
     check_dagster_compatibility()
     for version in ("1.11.9", "1.14.0", "2.0.0"):
         monkeypatch.setattr(dg, "__version__", version)
@@ -234,7 +234,7 @@ def test_an_unknown_dagster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
             check_dagster_compatibility()
 
 
-def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compatibility_check_reports_missing_internal_api(monkeypatch: pytest.MonkeyPatch) -> None:
     from dagster._core.execution.plan import inputs
 
     with monkeypatch.context() as gone:
@@ -273,13 +273,13 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         exec("from json import Gone")  # noqa: S102
 
 
-def test_each_run_that_may_still_write_is_open() -> None:
+def test_open_statuses_cover_every_run_that_may_still_write() -> None:
     """Also in a status that the installed Dagster has and the oldest supported one has not."""
     assert set(instance.ACTIVE_STATUSES) == {*NOT_FINISHED_STATUSES} - {*instance._UNLAUNCHED_STATUSES}
 
 
 @pytest.mark.slow
-def test_every_context_reports_events_through_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asset_and_op_contexts_log_events_through_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[object] = []
     monkeypatch.setattr(dg.OpExecutionContext, "log_event", lambda _, event: reported.append(event))
     event = dg.AssetObservation("released")
@@ -296,14 +296,14 @@ def test_every_context_reports_events_through_one_method(monkeypatch: pytest.Mon
     assert reported == [event, event]
 
 
-def test_values_between_ops_go_through_the_io_manager_that_dagster_makes_for_files(tmp_path: Path) -> None:
+def test_pickling_manager_matches_dagster_filesystem_io_manager(tmp_path: Path) -> None:
     with dg.build_init_resource_context() as context:
         public = dg.FilesystemIOManager(base_dir=str(tmp_path)).create_io_manager(context)
     assert vars(create_pickle_io_manager(tmp_path)) == vars(public)
     assert type(create_pickle_io_manager(tmp_path)) is type(public)
 
 
-def test_dagster_dev_says_that_somebody_develops() -> None:
+def test_dagster_dev_sets_development_environment_variable() -> None:
     """A local node starts by this sign. Every process of `dagster dev` inherits it."""
     from dagster._cli import dev
 

@@ -24,7 +24,7 @@ from fake_node import DecisionFunction, FakeNode, ScriptedApiError, decide_execu
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 
-def test_values_between_ops_need_no_dagster_instance_of_their_own(
+def test_intermediate_values_create_no_extra_dagster_instance(
     node: FakeNode, tmp_path: Path, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[dg.DagsterInstance] = []
@@ -82,7 +82,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     return opened
 
 
-def test_the_newest_version_of_a_partition_is_written_without_reading_the_sidecars_of_all(
+def test_writing_partition_does_not_read_all_sidecars(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.otherwise, own, asked = decide_execute, StudyDatabase(tmp_path), []
@@ -100,7 +100,7 @@ def test_the_newest_version_of_a_partition_is_written_without_reading_the_sideca
 
 
 @pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
-def test_partitions_of_one_run_open_their_database_as_often_as_one_does(
+def test_database_open_count_does_not_grow_with_partitions(
     node: FakeNode, tmp_path: Path, opened: list[Path], decide: DecisionFunction
 ) -> None:
     node.otherwise, own = decide, StudyDatabase(tmp_path)
@@ -130,7 +130,7 @@ def test_partitions_of_one_run_open_their_database_as_often_as_one_does(
     assert len(opened) == 1
 
 
-def test_partitions_before_one_that_is_refused_are_made_and_no_others(
+def test_only_partitions_before_refused_partition_are_committed(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
@@ -150,7 +150,7 @@ def test_partitions_before_one_that_is_refused_are_made_and_no_others(
     assert own.count_version_tables() == 2
 
 
-def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer(
+def test_partitions_are_recorded_in_one_request_and_survive_lost_response(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
@@ -177,7 +177,7 @@ def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer
 
 
 @pytest.mark.parametrize(("made", "times"), [(pd.DataFrame, 1 + 1), (duckdb.from_df, 1 + 3)])
-def test_code_is_measured_once_before_and_once_after_it_has_run(
+def test_code_is_measured_before_and_after_running_not_per_partition(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
     node.otherwise, measured = decide_execute, []

@@ -56,7 +56,7 @@ class Readers:
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_the_next_step_gets_the_kind_of_table_that_it_names_or_that_was_returned(
+def test_input_is_loaded_as_annotated_or_originally_returned_type(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
     frame: Any = pl.from_arrow(TABLE)
@@ -105,7 +105,7 @@ def sales(*days: str) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_table(
+def test_table_is_split_into_partitions_and_concatenated_on_load(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
     reading, table = Readers(), sales(KEYS[2], KEYS[0], KEYS[2])
@@ -159,7 +159,7 @@ def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_ta
         (sales(KEYS[0]), {}, "return a dict that maps each partition key to a table"),
     ],
 )
-def test_a_table_that_cannot_be_split_is_not_written(
+def test_table_that_cannot_be_split_into_partitions_is_not_written(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, metadata: Mapping[str, str], words: str
 ) -> None:
     made = returning("sales", table, **{**BY_DAY, "metadata": metadata})
@@ -168,9 +168,7 @@ def test_a_table_that_cannot_be_split_is_not_written(
     assert node.materializations == []
 
 
-def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_allow_missing_partitions_skips_unmaterialized_partitions(node: FakeNode, tmp_path: Path) -> None:
     reading, made = Readers(), returning("sales", {KEYS[1]: sales(KEYS[1])}, **BY_DAY)
     allowed = {"metadata": {"allow_missing_partitions": True}}
     asking = [
@@ -190,7 +188,7 @@ def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: Path, store: str) -> None:
+def test_input_columns_metadata_selects_columns(node: FakeNode, tmp_path: Path, store: str) -> None:
     reading, table = Readers(), pd.DataFrame({"id": [1], "name": ["x"], "income": [1.0]})
     asking = [
         reading("some", "people", metadata={"columns": ["name", "id"]}),
@@ -207,7 +205,7 @@ def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: 
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_an_asset_that_no_policy_covers_keeps_any_value(node: FakeNode, tmp_path: Path, store: str) -> None:
+def test_ungoverned_asset_can_store_any_value(node: FakeNode, tmp_path: Path, store: str) -> None:
     node.otherwise = decide_ungoverned
     node.set_governed_patterns("*/other")
     reading = Readers()
@@ -227,7 +225,7 @@ def test_an_asset_that_no_policy_covers_keeps_any_value(node: FakeNode, tmp_path
 
 
 @pytest.mark.parametrize("group", [False, True])
-def test_the_group_can_read_tables_only_if_the_project_says_so(
+def test_files_are_group_readable_only_when_configured(
     node: FakeNode, tmp_path: Path, *, group: bool
 ) -> None:
     database = GovernedDuckDBIOManager(database=str(tmp_path / "db" / "study.duckdb"), group_readable=group)

@@ -52,9 +52,7 @@ def own(tmp_path: Path) -> StudyDatabase:
 # Staged and promoted
 
 
-def test_a_table_is_shown_under_its_own_name_and_its_digest_is_recorded(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_table_is_queryable_by_asset_name_and_digest_is_recorded(node: FakeNode, own: StudyDatabase) -> None:
     result = materialize(node, define_returning_asset(build_frame()), resources=own.build_resources())
     assert result.success
     assert own.query("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
@@ -67,7 +65,7 @@ def test_a_table_is_shown_under_its_own_name_and_its_digest_is_recorded(
     assert list(read_released_asset(node, own)["time"]) == [1, 2, 3]
 
 
-def test_what_the_permit_withholds_is_not_written(node: FakeNode, own: StudyDatabase) -> None:
+def test_withheld_rows_and_columns_are_not_written(node: FakeNode, own: StudyDatabase) -> None:
     node.decisions["released"] = make_restrict_decider(COLUMNS, SMALL)
     assert materialize(
         node, define_returning_asset(build_frame(inst=[7, 8, 9])), resources=own.build_resources()
@@ -81,7 +79,7 @@ def test_what_the_permit_withholds_is_not_written(node: FakeNode, own: StudyData
     assert {name for (name,) in names} == {"time", "sex"}
 
 
-def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, own: StudyDatabase) -> None:
+def test_discarded_table_leaves_no_data_in_database_file(node: FakeNode, own: StudyDatabase) -> None:
     assert materialize(node, define_returning_asset(build_frame()), resources=own.build_resources()).success
     node.decisions["released"] = make_restrict_decider(COLUMNS)
     # What a database has held of a table stays in its free pages. This is more than it writes over at once.
@@ -98,9 +96,7 @@ def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, o
     assert not any(b"secret" in each.read_bytes() for each in own.path.parent.glob(f"{own.path.name}*"))
 
 
-def test_what_the_work_wrote_by_itself_within_its_permit_is_promoted(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_directly_written_table_within_permit_is_committed(node: FakeNode, own: StudyDatabase) -> None:
     node.decisions["released"] = make_restrict_decider(COLUMNS)
     assert materialize(
         node, define_self_writing_asset(own, build_frame()), resources=own.build_resources()
@@ -111,7 +107,7 @@ def test_what_the_work_wrote_by_itself_within_its_permit_is_promoted(
     assert materialize(node, again, resources=own.build_resources()).success
 
 
-def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own: StudyDatabase) -> None:
+def test_missing_written_table_is_not_recorded(node: FakeNode, own: StudyDatabase) -> None:
     assert not materialize(
         node, define_self_writing_asset(own, build_frame(), "none"), resources=own.build_resources()
     ).success
@@ -124,7 +120,7 @@ def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own
 
 
 @pytest.mark.quick
-def test_an_ungoverned_asset_is_kept_in_the_same_way(node: FakeNode, own: StudyDatabase) -> None:
+def test_ungoverned_asset_is_stored_and_loaded(node: FakeNode, own: StudyDatabase) -> None:
     node.otherwise = decide_ungoverned
     node.set_governed_patterns("*/other")
     assert materialize(node, define_returning_asset(build_frame()), resources=own.build_resources()).success
@@ -137,7 +133,7 @@ def arrow_of(table: Any) -> Any:
 
 
 @pytest.mark.parametrize(("annotation", "kind"), [(pa.Table, pa.Table), (pl.DataFrame, pl.DataFrame)])
-def test_every_type_of_the_form_comes_back_as_it_was_written(
+def test_every_supported_column_type_round_trips(
     node: FakeNode, own: StudyDatabase, annotation: Any, kind: type
 ) -> None:
     assert materialize(node, define_returning_asset(EVERY_TYPE), resources=own.build_resources()).success
@@ -146,14 +142,14 @@ def test_every_type_of_the_form_comes_back_as_it_was_written(
     assert compute_table_digest(arrow_of(read)) == compute_table_digest(EVERY_TYPE)
 
 
-def test_a_table_without_rows_is_a_version(node: FakeNode, own: StudyDatabase) -> None:
+def test_empty_table_round_trips(node: FakeNode, own: StudyDatabase) -> None:
     assert materialize(
         node, define_returning_asset(EVERY_TYPE.slice(0, 0)), resources=own.build_resources()
     ).success
     assert read_released_asset(node, own, pa.Table).num_rows == 0
 
 
-def test_rows_keep_their_order(node: FakeNode, own: StudyDatabase) -> None:
+def test_row_order_is_preserved(node: FakeNode, own: StudyDatabase) -> None:
     """More than one group of DuckDB's rows, so that several threads write and read them."""
     rows = pa.table({"n": pa.array(range(300_000, 0, -1), pa.int32())})
     assert materialize(node, define_returning_asset(rows), resources=own.build_resources()).success
@@ -171,7 +167,7 @@ def test_rows_keep_their_order(node: FakeNode, own: StudyDatabase) -> None:
         (pa.table({"t": pa.array([1], pa.time64("ns"))}), "column_not_writable"),
     ],
 )
-def test_what_a_database_table_cannot_hold_is_refused_before_it_is_staged(
+def test_table_unsupported_by_duckdb_is_refused_before_staging(
     node: FakeNode, own: StudyDatabase, table: Any, code: str
 ) -> None:
     text, metadata = get_step_failure(
@@ -189,9 +185,7 @@ def partitioned(node: FakeNode, own: StudyDatabase, key: str, table: object) -> 
     return materialize(node, asset, resources=own.build_resources(), partition=key)
 
 
-def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_view_of_partitioned_asset_includes_all_partitions(node: FakeNode, own: StudyDatabase) -> None:
     for key in ("b", "it's", "a"):
         assert partitioned(node, own, key, build_frame()).success
     rows = own.query("SELECT comity_partition, count(*) FROM released GROUP BY ALL ORDER BY ALL")
@@ -203,7 +197,7 @@ def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(
     assert own.query("SELECT count(more) FROM released") == [(3,)]
 
 
-def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: StudyDatabase) -> None:
+def test_partitions_with_different_column_types_are_not_coerced(node: FakeNode, own: StudyDatabase) -> None:
     assert partitioned(node, own, "a", pa.table({"n": pa.array([1], pa.int8())})).success
     assert partitioned(node, own, "b", pa.table({"n": pa.array(["x"])})).success
     with pytest.raises(duckdb.Error, match="Column n has different types"):
@@ -215,9 +209,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Study
         assert kept.table.column("n").to_pylist() == [value]
 
 
-def test_more_partitions_than_a_view_shows_say_so(
-    own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_view_raises_error_above_partition_limit(own: StudyDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.VIEW_PARTITIONS_MAX", 2)
     storage = own.create_storage()
     for key in "abc":
@@ -231,7 +223,7 @@ def test_more_partitions_than_a_view_shows_say_so(
 # How it meets the rest
 
 
-def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: StudyDatabase) -> None:
+def test_partner_asset_is_not_loaded_from_database(node: FakeNode, own: StudyDatabase) -> None:
     partner = dg.AssetSpec(
         ["clinic-south.example", "released"],
         metadata={"comity/asset": "clinic-south.example/released", "dagster/io_manager_key": "io_manager"},
@@ -247,7 +239,7 @@ def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: S
     assert "no partner shares a file" in message
 
 
-def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: StudyDatabase) -> None:
+def test_step_can_read_file_and_write_duckdb_table(node: FakeNode, own: StudyDatabase) -> None:
     @dg.asset(io_manager_key="files")
     def released() -> pd.DataFrame:
         return build_frame()
@@ -264,7 +256,7 @@ def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: StudyDataba
     assert [each["asset"] for each in inputs] == ["clinic-north.example/released"]
 
 
-def test_the_packages_of_a_database_are_asked_for_when_it_is_used(tmp_path: Path) -> None:
+def test_duckdb_package_is_required_only_on_first_use(tmp_path: Path) -> None:
     """The bridge is imported, and its files are kept, where DuckDB is not installed."""
     program = """
 import sys
@@ -292,14 +284,14 @@ except ConfigError as exc:
 
 
 @pytest.mark.quick
-def test_a_folder_that_cannot_be_written_is_named(own: StudyDatabase) -> None:
+def test_unwritable_database_error_reports_path(own: StudyDatabase) -> None:
     own.path.parent.mkdir()
     own.path.mkdir()
     with pytest.raises(FileError, match=own.path.stem):
         own.create_storage().stage(RELEASED, own.create_storage().prepare(EVERY_TYPE))
 
 
-def test_a_table_that_is_larger_than_memory_allows_is_refused(
+def test_reading_table_above_size_limit_is_refused(
     own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = own.create_storage()
@@ -309,7 +301,7 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
         storage.load_current_table(RELEASED)
 
 
-def test_nothing_of_a_value_is_in_an_error_of_the_database(own: StudyDatabase, tmp_path: Path) -> None:
+def test_database_error_does_not_leak_values(own: StudyDatabase, tmp_path: Path) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute("CREATE VIEW t AS SELECT CAST(x AS INTEGER) AS n FROM (VALUES ('secret-7')) v(x)")
     with pytest.raises(FileError) as caught:
@@ -320,7 +312,9 @@ def test_nothing_of_a_value_is_in_an_error_of_the_database(own: StudyDatabase, t
     assert base64.b64encode(b"secret-7").decode() not in str(caught.value)
 
 
-def test_what_the_page_shows_runs(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_io_manager_example_in_docs_runs(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page = (Path(__file__).parents[3] / "docs/stores.md").read_text(encoding="utf-8")
     section = page.partition("\n## Comity's IO managers\n")[2]
     code = read_example_definitions(governed=False) + section.partition("```python\n")[2].partition("```")[0]

@@ -103,7 +103,7 @@ def read_by_a_consumer(own: StudyDatabase, node: FakeNode, partition: str = "") 
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
+def test_killed_writer_leaves_version_matching_node_record(
     node: FakeNode, own: StudyDatabase, writer: Writer, when: str, *, thorough: bool
 ) -> None:
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
@@ -131,7 +131,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert own.count_version_tables() <= 3 + deaths
 
 
-def test_of_partitions_that_are_written_together_each_is_as_its_record_says(
+def test_killed_batch_writer_leaves_each_partition_matching_its_record(
     node: FakeNode, own: StudyDatabase, writer: Writer, *, thorough: bool
 ) -> None:
     partitions = ("a", "b")
@@ -151,7 +151,7 @@ def test_of_partitions_that_are_written_together_each_is_as_its_record_says(
     assert apart, "one was recorded and the other was not"
 
 
-def test_a_read_opens_the_database_as_often_however_many_writers_were_killed(
+def test_database_opens_per_read_do_not_grow_with_killed_writers(
     node: FakeNode, own: StudyDatabase, writer: Writer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened: list[Path] = []
@@ -175,7 +175,7 @@ def test_a_read_opens_the_database_as_often_however_many_writers_were_killed(
     assert counts[0] == counts[1]
 
 
-def test_whoever_is_killed_at_any_moment_leaves_whole_versions(
+def test_writer_killed_at_arbitrary_time_leaves_no_partial_version(
     node: FakeNode, own: StudyDatabase, writer: Writer, *, thorough: bool
 ) -> None:
     """Also within a statement or a commit, where no call of ours stands."""

@@ -115,7 +115,7 @@ def counted(seen: list[int]) -> dg.AssetsDefinition:
 
 
 @pytest.mark.quick
-def test_a_dry_run_is_verified_recorded_and_taken_away(
+def test_dry_run_output_is_verified_reported_and_discarded(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     node.decisions["released"] = in_way("dry_run")
@@ -135,7 +135,7 @@ def test_a_dry_run_is_verified_recorded_and_taken_away(
 
 
 @pytest.mark.quick
-def test_a_dry_run_that_breaks_its_permit_says_so(node: FakeNode, own: Own) -> None:
+def test_dry_run_reports_permit_violation(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("dry_run", make_restrict_decider(["n"]))
     result = materialize(node, writing(own), resources=own.resources)
     assert "was discarded" in get_step_failure(result, "released")[0]
@@ -144,7 +144,7 @@ def test_a_dry_run_that_breaks_its_permit_says_so(node: FakeNode, own: Own) -> N
 
 
 @pytest.mark.parametrize("way", ["isolated", "sampled"])
-def test_what_is_made_apart_leaves_what_readers_see_as_it_was(
+def test_isolated_and_sampled_runs_leave_production_files_unchanged(
     node: FakeNode, own: Own, way: str, released: dg.AssetsDefinition
 ) -> None:
     assert materialize(node, released, resources=own.resources).success
@@ -158,13 +158,13 @@ def test_what_is_made_apart_leaves_what_readers_see_as_it_was(
     assert node.materializations[-1].rows == rows
 
 
-def test_a_sample_of_what_the_work_wrote_by_itself(node: FakeNode, own: Own) -> None:
+def test_directly_written_file_is_sampled(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("sampled")
     assert materialize(node, writing(own), resources=own.resources).success
     assert len(pd.read_parquet(own.file(way="sampled"))) == SAMPLE_ROWS_MAX
 
 
-def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
+def test_obligations_are_applied_after_sampling(node: FakeNode, own: Own) -> None:
     """Groups that the whole table fills, and a sample of it does not."""
     small = CodedReason("min_group_rows", {"column": "n", "rows": 2})
     node.decisions["released"] = in_way("sampled", make_restrict_decider(["n"], small))
@@ -178,7 +178,7 @@ def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     assert node.materializations[-1].rows == 0
 
 
-def test_the_next_step_of_the_way_reads_what_the_step_before_made(
+def test_sampled_step_reads_sampled_upstream_output(
     counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     assert materialize(node, released, resources=own.resources).success
@@ -191,7 +191,7 @@ def test_the_next_step_of_the_way_reads_what_the_step_before_made(
 
 
 @pytest.mark.quick
-def test_what_is_read_apart_is_not_published(
+def test_reading_sampled_version_does_not_publish_it(
     counted: dg.AssetsDefinition,
     node: FakeNode,
     own: Own,
@@ -209,7 +209,7 @@ def test_what_is_read_apart_is_not_published(
     assert copy.read_bytes() == before
 
 
-def test_a_preview_is_kept_beside_production_and_read_in_the_preview_alone(
+def test_preview_output_is_stored_separately_and_read_within_preview(
     counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     assert materialize(node, released, resources=own.resources).success
@@ -232,7 +232,7 @@ def test_a_preview_is_kept_beside_production_and_read_in_the_preview_alone(
 
 
 @pytest.mark.quick
-def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
+def test_asset_check_in_preview_reads_preview_version(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     seen: list[int] = []
@@ -256,7 +256,7 @@ def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
     assert node.reads[-1].realm == "preview/pr-12"
 
 
-def test_without_something_apart_the_version_that_stands_is_read(
+def test_isolated_step_falls_back_to_production_input(
     counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     assert materialize(node, released, resources=own.resources).success
@@ -266,7 +266,7 @@ def test_without_something_apart_the_version_that_stands_is_read(
 
 
 @pytest.mark.quick
-def test_what_cannot_be_kept_apart_is_not_made(
+def test_isolated_step_is_refused_if_io_manager_cannot_isolate(
     node: FakeNode, own: Own, tmp_path: Path, released: dg.AssetsDefinition
 ) -> None:
     """The definitions said that it can, and the run was given another resource."""
@@ -280,7 +280,7 @@ def test_what_cannot_be_kept_apart_is_not_made(
     assert not (tmp_path / "other").exists()
 
 
-def test_the_node_is_told_which_outputs_can_be_kept_apart(
+def test_step_request_states_which_outputs_support_isolation(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
     @dg.asset(io_manager_key="plain")
@@ -298,7 +298,7 @@ def test_the_node_is_told_which_outputs_can_be_kept_apart(
 
 
 @given(st.integers(0, 3 * SAMPLE_ROWS_MAX))
-def test_a_sample_is_small_in_order_and_always_the_same(rows: int) -> None:
+def test_sample_is_bounded_ordered_and_deterministic(rows: int) -> None:
     table = frame(rows)
     one, other = sample_rows(table), sample_rows(table.copy())
     assert one.equals(other)

@@ -82,7 +82,7 @@ def places(tmp_path: Path) -> Places:
 
 
 @pytest.mark.quick
-def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNode, places: Places) -> None:
+def test_write_fails_if_directory_exists_at_file_path(node: FakeNode, places: Places) -> None:
     # As programs leave it that write a table in parts.
     (places.base / "released.parquet" / "part-0").mkdir(parents=True)
     result = materialize(node, released(), resources=places.resources())
@@ -93,7 +93,7 @@ def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNo
     assert node.materializations == []
 
 
-def test_what_the_permit_withholds_is_never_written(node: FakeNode, places: Places) -> None:
+def test_withheld_rows_and_columns_are_never_written(node: FakeNode, places: Places) -> None:
     node.otherwise = make_restrict_decider(COLUMNS, two_per_site())
     result = materialize(node, released(), resources=places.resources(publish=["released"]))
     assert result.success
@@ -117,7 +117,7 @@ def test_what_the_permit_withholds_is_never_written(node: FakeNode, places: Plac
     assert "null" not in str(metadata)
 
 
-def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Places) -> None:
+def test_start_is_recorded_before_any_file_is_written(node: FakeNode, places: Places) -> None:
     seen: list[list[str]] = []
 
     def look(form: StartRequest) -> StartResponse:
@@ -131,7 +131,7 @@ def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Pla
     assert paths.index("/v1/starts") < paths.index("/v1/actuations")
 
 
-def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
+def test_denied_start_writes_no_file(node: FakeNode, places: Places) -> None:
     def denied(form: StartRequest) -> StartResponse:
         raise ScriptedApiError(409, "adverse_held", "a revocation is held")
 
@@ -151,7 +151,7 @@ def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
         (CodedReason("min_group_rows", {"column": "inst", "rows": 5, "noise": 1}), "obligation_invalid"),
     ],
 )
-def test_an_obligation_that_cannot_be_met_stops_the_write(
+def test_unsatisfiable_obligation_stops_write(
     node: FakeNode, places: Places, obligation: CodedReason, code: str
 ) -> None:
     node.otherwise = make_restrict_decider(COLUMNS, obligation)
@@ -163,7 +163,7 @@ def test_an_obligation_that_cannot_be_met_stops_the_write(
     assert len(node.list_requests("/v1/starts", StartRequest)) == (code == "obligation_column_missing")
 
 
-def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: Places) -> None:
+def test_result_without_value_is_refused_under_restriction(node: FakeNode, places: Places) -> None:
     @dg.asset(name="released")
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult()
@@ -174,7 +174,7 @@ def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: P
     assert get_materialization_metadata(result) == {}
 
 
-def test_a_result_without_a_value_is_not_bound(node: FakeNode, places: Places) -> None:
+def test_result_without_value_is_recorded_without_content_hash(node: FakeNode, places: Places) -> None:
     @dg.asset(name="released")
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult(metadata={"by": "hand"})
@@ -198,9 +198,7 @@ def read_as_partner(node: FakeNode, seen: list[object], resources: Any) -> dg.Ex
     return materialize(node, partner, pooling(partner, seen), resources=resources)
 
 
-def test_an_input_is_verified_before_it_is_parsed_and_named_in_lineage(
-    node: FakeNode, places: Places
-) -> None:
+def test_input_is_verified_and_listed_in_lineage(node: FakeNode, places: Places) -> None:
     made, seen = released(), list[object]()
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert result.success
@@ -216,7 +214,7 @@ def test_an_input_is_verified_before_it_is_parsed_and_named_in_lineage(
     assert [form.step for form in node.steps] == ["released", "pooled"]
 
 
-def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
+def test_tampered_partner_input_is_refused_and_never_parsed(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resources = places.resources(publish=["released"])
@@ -242,9 +240,7 @@ def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
     assert (seen, parsed) == ([], [])
 
 
-def test_what_is_parsed_is_what_was_hashed_also_if_the_file_is_exchanged_meanwhile(
-    node: FakeNode, places: Places
-) -> None:
+def test_hashed_bytes_are_parsed_even_if_file_is_replaced_during_read(node: FakeNode, places: Places) -> None:
     made, seen = released(), list[pd.DataFrame]()
     file = places.base / "released.parquet"
 
@@ -258,7 +254,7 @@ def test_what_is_parsed_is_what_was_hashed_also_if_the_file_is_exchanged_meanwhi
 
 
 @pytest.mark.quick
-def test_partners_get_no_version_with_what_vouches_for_the_next(
+def test_concurrent_commit_does_not_publish_mismatched_sidecar(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that is promoted while the one before is read."""
@@ -277,7 +273,7 @@ def test_partners_get_no_version_with_what_vouches_for_the_next(
     assert shared.read_bytes() == before
 
 
-def test_a_partners_file_without_its_sidecar_is_refused(node: FakeNode, places: Places) -> None:
+def test_partner_file_without_sidecar_is_refused(node: FakeNode, places: Places) -> None:
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
     (places.exchange / "clinic-north.example" / "released.parquet.comity").unlink()
@@ -285,9 +281,7 @@ def test_a_partners_file_without_its_sidecar_is_refused(node: FakeNode, places: 
     assert first_cause(result, "pooled") == "lineage_missing"
 
 
-def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
-    node: FakeNode, places: Places
-) -> None:
+def test_partner_asset_is_verified_in_ungoverned_step(node: FakeNode, places: Places) -> None:
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
     node.otherwise = decide_ungoverned
@@ -300,7 +294,7 @@ def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
     assert len(seen) == 1
 
 
-def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: Places) -> None:
+def test_only_inputs_that_node_reports_as_governed_are_verified(node: FakeNode, places: Places) -> None:
     def with_inputs(*governed: str) -> Any:
         def decide(form: StepRequest) -> StepResponse:
             answer = decide_execute(form)
@@ -324,7 +318,7 @@ def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: P
     assert first_cause(result, "pooled") == "lineage_missing"
 
 
-def test_a_refused_step_does_not_even_read_its_inputs(node: FakeNode, places: Places) -> None:
+def test_refused_step_does_not_read_inputs(node: FakeNode, places: Places) -> None:
     made, seen = released(), list[object]()
     node.decisions = {"released": decide_execute, "pooled": decide_refuse}
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
@@ -332,7 +326,7 @@ def test_a_refused_step_does_not_even_read_its_inputs(node: FakeNode, places: Pl
     assert (node.reads, seen) == ([], [])
 
 
-def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> None:
+def test_each_partition_is_stored_in_separate_file(node: FakeNode, places: Places) -> None:
     sites = dg.StaticPartitionsDefinition(["north/1", "..", "a b"])
 
     @dg.asset(partitions_def=sites)
@@ -357,7 +351,7 @@ def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> No
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places: Places) -> None:
+def test_partition_range_is_written_from_mapping(node: FakeNode, places: Places) -> None:
     def made_of(value: Any) -> dg.AssetsDefinition:
         @dg.asset(
             partitions_def=dg.StaticPartitionsDefinition(["a", "b"]),
@@ -381,9 +375,7 @@ def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places:
         assert first_cause(result, "visits") == "partitions_not_mapped"
 
 
-def test_values_between_the_ops_of_a_graph_pass_and_its_asset_is_bound(
-    node: FakeNode, places: Places
-) -> None:
+def test_graph_asset_passes_intermediate_values_and_hashes_output(node: FakeNode, places: Places) -> None:
     @dg.op
     def count(north: pd.DataFrame) -> int:
         return len(north)
@@ -413,7 +405,7 @@ def test_csv_files_are_written_and_read(node: FakeNode, places: Places) -> None:
     assert seen[0]["time"].tolist() == [5, 6, 7, 8, 9, 10]
 
 
-def test_a_file_that_the_node_did_not_admit_is_not_vouched_for(node: FakeNode, places: Places) -> None:
+def test_modified_file_is_refused_despite_valid_sidecar(node: FakeNode, places: Places) -> None:
     made = released()
     assert materialize(node, made, resources=places.resources()).success
     sidecar = places.base / "released.parquet.comity"
@@ -424,7 +416,7 @@ def test_a_file_that_the_node_did_not_admit_is_not_vouched_for(node: FakeNode, p
     assert first_cause(result, "pooled") == "digest_differs"
 
 
-def test_outside_of_a_run_a_tampered_file_is_refused_too(
+def test_tampered_file_is_refused_outside_run(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = released()
@@ -444,9 +436,7 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
         defs.load_asset_value("released")
 
 
-def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
-    node: FakeNode, places: Places
-) -> None:
+def test_definitions_without_govern_can_write_only_uncovered_assets(node: FakeNode, places: Places) -> None:
     node.otherwise = decide_ungoverned
     resources = places.resources(home=str(node.home))
     result = dg.materialize([released()], resources=resources, raise_on_error=False)
@@ -457,7 +447,7 @@ def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     assert not dg.materialize([released()], resources=resources, raise_on_error=False).success
 
 
-def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, places: Places) -> None:
+def test_symlink_fifo_or_directory_in_exchange_is_rejected(node: FakeNode, places: Places) -> None:
     shared = places.exchange / "clinic-north.example" / "released.parquet"
     shared.parent.mkdir(parents=True)
     secret = places.exchange / "secret"
@@ -475,7 +465,7 @@ def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, p
     assert node.reads == []
 
 
-def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Places) -> None:
+def test_read_fails_if_exchange_has_two_files_for_one_asset(node: FakeNode, places: Places) -> None:
     assert materialize(node, released(), resources=places.resources(publish=["released"])).success
     folder = places.exchange / "clinic-north.example"
     (folder / "released.csv").write_text("time\n1\n")
@@ -483,7 +473,7 @@ def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Place
     assert "one file for clinic-north.example/released, but found 2" in get_step_failure(result, "pooled")[0]
 
 
-def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Places) -> None:
+def test_asset_key_with_path_traversal_is_rejected(node: FakeNode, places: Places) -> None:
     @dg.asset(key=dg.AssetKey(["..", "up"]))
     def made() -> pd.DataFrame:
         return patients()
@@ -498,9 +488,7 @@ def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Place
     assert not places.base.exists()
 
 
-def test_files_of_the_organization_are_private_and_those_of_the_exchange_are_not(
-    node: FakeNode, places: Places
-) -> None:
+def test_own_files_are_private_and_exchange_files_are_world_readable(node: FakeNode, places: Places) -> None:
     before = os.umask(0o022)
     try:
         assert materialize(node, released(), resources=places.resources(publish=["released"])).success
@@ -512,7 +500,7 @@ def test_files_of_the_organization_are_private_and_those_of_the_exchange_are_not
     assert [path.name for path in places.base.iterdir() if path.name.endswith(".partial")] == []
 
 
-def test_a_multi_asset_that_yields_tables_is_bound(node: FakeNode, places: Places) -> None:
+def test_every_table_yielded_by_multi_asset_is_restricted(node: FakeNode, places: Places) -> None:
     @dg.multi_asset(outs={"left": dg.AssetOut(), "right": dg.AssetOut()})
     def pair() -> Iterator[dg.Output[pd.DataFrame]]:
         yield dg.Output(patients(), output_name="left")
@@ -528,7 +516,7 @@ def test_a_multi_asset_that_yields_tables_is_bound(node: FakeNode, places: Place
     }
 
 
-def test_an_asset_that_a_function_loads_by_itself_is_verified(node: FakeNode, places: Places) -> None:
+def test_asset_loaded_with_load_asset_value_is_verified(node: FakeNode, places: Places) -> None:
     made = released()
     seen: list[object] = []
 

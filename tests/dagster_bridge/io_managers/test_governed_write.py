@@ -81,7 +81,7 @@ def returning(table: pd.DataFrame) -> dg.AssetsDefinition:
 # Staged and promoted
 
 
-def test_what_the_work_wrote_within_its_permit_is_promoted(node: FakeNode, own: Own) -> None:
+def test_directly_written_file_within_permit_is_committed(node: FakeNode, own: Own) -> None:
     result = materialize(node, writing(own, build_frame()), resources=own.resources())
     assert result.success
     assert own.file.read_bytes() == own.scratch.read_bytes()
@@ -100,7 +100,7 @@ def test_what_the_work_wrote_within_its_permit_is_promoted(node: FakeNode, own: 
         (build_frame()[["time"]], (SMALL,), "obligation_column_missing"),
     ],
 )
-def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
+def test_output_violating_permit_is_discarded_and_previous_version_is_kept(
     node: FakeNode, own: Own, table: pd.DataFrame, obligations: tuple[CodedReason, ...], code: str
 ) -> None:
     assert materialize(node, returning(build_frame()), resources=own.resources()).success
@@ -118,7 +118,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert len(node.materializations) == 1
 
 
-def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Own) -> None:
+def test_written_file_is_refused_if_grouping_column_is_withheld(node: FakeNode, own: Own) -> None:
     small = CodedReason("min_group_rows", {"column": "inst", "rows": 2})
     node.decisions["released"] = make_restrict_decider(COLUMNS, small)
     result = materialize(node, writing(own, build_frame()), resources=own.resources())
@@ -130,7 +130,7 @@ def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Ow
     assert (node.materializations, own.file.exists()) == ([], False)
 
 
-def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None:
+def test_corrupt_output_file_is_discarded(node: FakeNode, own: Own) -> None:
     def spoil() -> None:
         data = own.scratch.read_bytes()
         own.scratch.write_bytes(data[:20] + b"\0" * 40 + data[60:])
@@ -143,9 +143,7 @@ def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None
     assert not own.file.exists()
 
 
-def test_staged_bytes_that_somebody_changed_are_discarded(
-    node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tampered_staged_file_is_discarded(node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
     stage = FilesStorage.stage
 
     def tampering(self: FilesStorage, slot: Any, prepared: Any) -> Any:
@@ -161,9 +159,7 @@ def test_staged_bytes_that_somebody_changed_are_discarded(
     assert (len(node.discards), own.file.exists(), own.staged()) == (1, False, [])
 
 
-def test_code_that_changed_since_the_step_asked_makes_nothing(
-    node: FakeNode, own: Own, tmp_path: Path
-) -> None:
+def test_output_is_discarded_if_code_changes_during_step(node: FakeNode, own: Own, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
     (code / "work.py").write_text("one = 1\n")
@@ -179,7 +175,7 @@ def test_code_that_changed_since_the_step_asked_makes_nothing(
 
 
 @pytest.mark.parametrize(("status", "failed"), [(409, "WriteRefused"), (503, "NodeUnavailable")])
-def test_what_cannot_be_recorded_is_discarded_all_the_same(
+def test_staged_file_is_deleted_even_if_discard_cannot_be_recorded(
     node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch, status: int, failed: str
 ) -> None:
     def refuse(self: FakeNode, form: Any) -> Any:
@@ -195,14 +191,14 @@ def test_what_cannot_be_recorded_is_discarded_all_the_same(
 
 
 @pytest.mark.quick
-def test_of_a_file_that_was_not_written_nothing_is_recorded(node: FakeNode, own: Own) -> None:
+def test_missing_written_file_is_not_recorded(node: FakeNode, own: Own) -> None:
     result = materialize(node, writing(own, build_frame(), own.scratch.unlink), resources=own.resources())
     assert "does not exist" in get_step_failure(result, "released")[0]
     assert (node.materializations, node.discards) == ([], [])
 
 
 @pytest.mark.quick
-def test_an_ungoverned_asset_may_be_written_by_its_function_too(node: FakeNode, own: Own) -> None:
+def test_ungoverned_asset_can_return_directly_written_file(node: FakeNode, own: Own) -> None:
     node.otherwise = decide_ungoverned
     assert materialize(node, writing(own, build_frame()), resources=own.resources()).success
     assert own.file.read_bytes() == own.scratch.read_bytes()
@@ -328,7 +324,7 @@ def read_by_a_consumer(own: Own, node: FakeNode) -> int:
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
+def test_killed_writer_leaves_version_matching_node_record(
     node: FakeNode, own: Own, nursery: Nursery, when: str, *, thorough: bool
 ) -> None:
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
@@ -352,7 +348,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_whoever_is_killed_while_a_version_is_put_back_leaves_one_of_both_whole(
+def test_crash_during_rollback_leaves_one_intact_version(
     own: Own, nursery: Nursery, when: str, *, thorough: bool
 ) -> None:
     storage, slot = (

@@ -84,7 +84,9 @@ def made(node: FakeNode, folder: Path, value: Any, manager: Any = None) -> Any:
 
 
 @pytest.mark.parametrize("giver", GIVERS)
-def test_a_large_table_is_restricted_as_a_small_one(node: FakeNode, tmp_path: Path, giver: str) -> None:
+def test_batched_restriction_matches_in_memory_restriction(
+    node: FakeNode, tmp_path: Path, giver: str
+) -> None:
     node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
     assert made(node, tmp_path, GIVERS[giver](TABLE)).success
     permitted = execute_permit(node)
@@ -107,7 +109,7 @@ def execute_permit(node: FakeNode) -> Any:
     return output
 
 
-def test_a_large_table_has_the_bytes_that_it_has_as_a_whole(node: FakeNode, tmp_path: Path) -> None:
+def test_batched_write_produces_same_bytes_as_single_write(node: FakeNode, tmp_path: Path) -> None:
     for giver, give in GIVERS.items():
         assert made(node, tmp_path / giver, give(TABLE)).success
         file = tmp_path / giver / "own" / "released.parquet"
@@ -115,7 +117,7 @@ def test_a_large_table_has_the_bytes_that_it_has_as_a_whole(node: FakeNode, tmp_
         assert file.read_bytes() == serialize_table(TABLE.replace_schema_metadata(kind), "parquet"), giver
 
 
-def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNode, tmp_path: Path) -> None:
+def test_large_directly_written_file_is_checked_against_permit(node: FakeNode, tmp_path: Path) -> None:
     write = written(tmp_path)
     assert made(node, tmp_path, write(TABLE)).success
     assert (tmp_path / "own" / "released.parquet").read_bytes() == (tmp_path / "scratch.parquet").read_bytes()
@@ -138,7 +140,7 @@ def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNo
     assert b"ANNA" not in data
 
 
-def test_a_query_with_other_rows_the_second_time_is_not_written(node: FakeNode, tmp_path: Path) -> None:
+def test_query_returning_different_rows_on_second_pass_is_not_written(node: FakeNode, tmp_path: Path) -> None:
     rounds: list[int] = []
 
     def shuffled(frame: pl.DataFrame) -> pl.DataFrame:
@@ -156,7 +158,7 @@ def test_a_query_with_other_rows_the_second_time_is_not_written(node: FakeNode, 
     assert not list((tmp_path / "own").rglob("*.parquet*"))
 
 
-def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: Path) -> None:
+def test_large_table_in_duckdb_matches_in_memory_restriction(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
     for give in GIVERS.values():
@@ -170,7 +172,7 @@ def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: P
 
 
 @pytest.mark.parametrize("kind", [pl.LazyFrame, duckdb.DuckDBPyRelation, pa.RecordBatchReader, pa.Table])
-def test_a_large_table_is_read_as_it_is_asked_for(node: FakeNode, tmp_path: Path, kind: type) -> None:
+def test_large_table_is_loaded_as_annotated_type(node: FakeNode, tmp_path: Path, kind: type) -> None:
     seen: list[Any] = []
 
     @dg.asset

@@ -146,7 +146,7 @@ async def see_nothing_else_count(north: Project, south: InProcessNode, key: Path
     assert await north.copied() is None
 
 
-async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -> None:
+async def test_version_is_retained_and_released_only_after_approval(place: Path) -> None:
     homes, key = create_coalition(place, (NORTH, SOUTH), policy=POLICY), place / "officer.pem"
     async with run_connected_nodes(homes) as houses:
         for house in houses.values():

@@ -43,7 +43,7 @@ def failure(result):
 
 
 @pytest.mark.slow
-def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
+def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
     wards = pooled_asset("wards", SQL, sites=[NORTH, SOUTH], wait_max_s=0, retry_policy=dg.RetryPolicy())
     total = pooled_asset(
         "total",
@@ -106,12 +106,12 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
         ("io_manager", {"tags": {TICKET_TAG: "ticket"}}, "has no launch ticket"),
     ],
 )
-def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
+def test_unsupported_pooled_asset_setup_fails_with_reason(tmp_path, manager, options, words):
     result = run([pooled_asset("wards", SQL, io_manager_key=manager)], tmp_path, tmp_path, **options)
     assert words in failure(result).description
 
 
-def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
+def test_pooled_asset_fails_on_local_node_without_sites(tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_LOCAL", "1")
     # The report of the refusal would start the node.
     monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.on_step_failure", lambda *_: None)
@@ -121,13 +121,13 @@ def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("options", [{"sites": NORTH}, {"partitions_def": None}, {"wait_max_s": -1}])
-def test_a_wrong_option_is_refused_at_once(options):
+def test_invalid_option_is_rejected_at_definition_time(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         pooled_asset("wards", SQL, **options)
 
 
 @pytest.mark.slow
-def test_a_function_that_looks_like_a_pooled_asset_meets_the_gate(node, tmp_path):
+def test_function_imitating_pooled_asset_is_still_gated(node, tmp_path):
     @dg.asset(name="wards")
     @functools.wraps(get_op_function(pooled_asset("wards", SQL).op))
     def wrapped():
@@ -153,7 +153,7 @@ GOVERN
 
 
 @pytest.mark.slow
-def test_the_launch_gate_asks_only_for_the_other_assets(node, tmp_path):
+def test_launch_gate_skips_pooled_assets(node, tmp_path):
     node.otherwise = decide_execute
     node.set_governed_patterns("*/**")
     with open_launch_queue(tmp_path, node, definitions=LAUNCHED) as queue:

@@ -94,7 +94,7 @@ async def router_without_the_path() -> bytes:
 
 
 @pytest.mark.parametrize("who", ["an earlier release", "a proxy", "a node without the version"])
-async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path: Path, who: str) -> None:
+async def test_404_allows_copy_only_from_node_without_release_support(tmp_path: Path, who: str) -> None:
     unheld = ErrorResponse("not_found", "no version 5757 of this organization is held here")
     answers = {
         "an earlier release": await router_without_the_path(),
@@ -123,7 +123,7 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
 
 
 @pytest.mark.slow
-async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) -> None:
+async def test_refused_release_skips_copy_but_writes_own_version(place: Path) -> None:
     """South may have the data at once, the institute when its people have agreed, and so may a shared folder."""
     releases = (Release("plain", (SOUTH,)), Release("plain", (INSTITUTE,), ("data-protection-officer",)))
     homes = create_coalition(place, (NORTH, SOUTH, INSTITUTE), policy=build_policy_body(releases=releases))

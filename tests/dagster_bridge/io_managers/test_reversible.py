@@ -72,7 +72,7 @@ def both() -> tuple[Any, Any]:
     return 1, 2
 
 
-def test_what_can_be_taken_back_is_what_an_io_manager_keeps(tmp_path: Path) -> None:
+def test_only_assets_in_governed_io_managers_are_reversible(tmp_path: Path) -> None:
     resources = {
         "io_manager": GovernedFilesIOManager(base=str(tmp_path)),
         "swapped": GovernedFilesIOManager(base=str(tmp_path), versions=0),
@@ -87,7 +87,7 @@ def test_what_can_be_taken_back_is_what_an_io_manager_keeps(tmp_path: Path) -> N
     assert collect_reversibility(dg.Definitions(assets=assets)) == {}
 
 
-def test_a_misspelled_name_in_publish_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_warns_about_misspelled_asset_in_publish(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Names of other code locations, which share the IO manager, are not."""
     publish = ["kpet", "deep/l", "swapped", "of/another/location", "pickle*"]
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
@@ -103,7 +103,7 @@ def said(**changes: Any) -> GateFacts:
     return GateFacts(**fields)
 
 
-def test_gates_that_differ_only_in_their_assets_are_one() -> None:
+def test_gates_differing_only_in_assets_are_merged() -> None:
     defs = dg.Definitions()
     write_gate_facts(defs, said(stores={"b": "swap", "a": "versioned"}))
     write_gate_facts(defs, said(stores={"c": "versioned"}))
@@ -116,7 +116,7 @@ def test_gates_that_differ_only_in_their_assets_are_one() -> None:
 
 
 @pytest.mark.parametrize("said", [True, False, dg.MetadataValue.bool(True), "yes", 1, None])
-def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
+def test_external_effect_metadata_must_be_boolean(said: object) -> None:
     letters = dg.AssetSpec("letters", metadata={"comity/external_effect": said})
     graph = dg.Definitions(assets=[letters]).resolve_asset_graph()
     outputs = iter_output_specs("step letters", graph, [letters.key], (), NO_VERSIONED_STORES, ())
@@ -130,7 +130,7 @@ def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
 
 
 @pytest.mark.slow
-async def test_policy_wants_more_for_what_cannot_be_taken_back(place: Path) -> None:
+async def test_policy_defers_irreversible_write(place: Path) -> None:
     async with run_solo_node(place, policy=build_policy_body(RULES + CAREFUL)) as house:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
             name = f"plain/{'kept' if reversible else 'lost'}"
@@ -157,7 +157,7 @@ async def approved(house: InProcessNode, place: Path, intent: str) -> None:
 
 
 @pytest.mark.slow
-async def test_what_nothing_takes_back_waits_for_a_person_in_dagster(place: Path) -> None:
+async def test_asset_with_external_effect_waits_for_approval(place: Path) -> None:
     """By the rules that `comity policy template` writes, through `govern`, to the file that is there in the end."""
     sent: list[str] = []
 
@@ -210,7 +210,7 @@ GOVERN
 
 
 @pytest.mark.slow
-def test_a_launch_and_its_step_say_the_same(tmp_path: Path) -> None:
+def test_launch_request_includes_reversibility_and_external_effect(tmp_path: Path) -> None:
     with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
         node.set_governed_patterns("*/**")
         text = DEFINITIONS.replace("BASE", str(tmp_path / "own"))

@@ -92,7 +92,7 @@ async def fail(house: InProcessNode, version: str) -> None:
     assert said.counts
 
 
-async def test_a_rolled_back_version_is_replaced_by_the_one_before(place: Path) -> None:
+async def test_rolled_back_version_is_replaced_by_previous_version(place: Path) -> None:
     async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         first = await pipeline.make(1)
@@ -111,7 +111,7 @@ async def test_a_rolled_back_version_is_replaced_by_the_one_before(place: Path) 
         assert (pipeline.read[-1], pipeline.on_disk()) == ([1], [1])
 
 
-async def test_partners_get_the_version_that_was_put_back_if_it_is_released(place: Path) -> None:
+async def test_restored_version_is_published_to_partners_if_released(place: Path) -> None:
     policy = build_policy_body(releases=(Release("plain", ("*",)),))
     with run_s3_server() as options:
         shared = BucketExchange(*vars(create_bucket(options, "study")).values())
@@ -131,7 +131,7 @@ async def test_partners_get_the_version_that_was_put_back_if_it_is_released(plac
             assert await trio.to_thread.run_sync(there) == first
 
 
-async def test_a_writer_that_was_late_replaces_no_later_version(
+async def test_delayed_writer_does_not_overwrite_newer_version(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with run_solo_node(place) as house:
@@ -155,7 +155,7 @@ async def test_a_writer_that_was_late_replaces_no_later_version(
         assert pipeline.read[-1] == [2]
 
 
-async def test_the_next_write_is_over_the_version_that_stands(place: Path) -> None:
+async def test_last_valid_version_survives_consecutive_rollbacks_without_reads(place: Path) -> None:
     """Nobody read in between, and the store keeps one version before: that has to be the one that stands."""
     async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own", versions=1)
@@ -166,7 +166,7 @@ async def test_the_next_write_is_over_the_version_that_stands(place: Path) -> No
         assert pipeline.read == [[1]]
 
 
-async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
+async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(place: Path) -> None:
     async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
@@ -183,7 +183,7 @@ async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
         assert pipeline.read == [[3]]
 
 
-async def test_a_check_that_failed_bars_its_version_until_it_passes(place: Path) -> None:
+async def test_failed_check_blocks_reads_until_it_passes(place: Path) -> None:
     async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
@@ -199,7 +199,7 @@ async def test_a_check_that_failed_bars_its_version_until_it_passes(place: Path)
         assert pipeline.read == [[1]]
 
 
-async def test_a_table_is_lineage_and_one_that_was_changed_is_refused(place: Path) -> None:
+async def test_duckdb_table_appears_in_lineage_and_is_refused_if_modified(place: Path) -> None:
     async with run_solo_node(place) as house:
         pipeline = Pipeline(house, place / "study.duckdb")
         first = await pipeline.make(1, 2)

@@ -14,7 +14,7 @@ from dagster_runs import materialize
 from fake_node import FakeNode, decide_execute
 
 
-def test_a_column_that_nobody_has_listed_is_named_in_the_runs_log(node: FakeNode, tmp_path: Path) -> None:
+def test_dropped_unlisted_column_is_reported_in_run_log(node: FakeNode, tmp_path: Path) -> None:
     """The permit covers what the policy lists, and the rest is not written."""
 
     def decide(form: StepRequest) -> StepResponse:

@@ -90,7 +90,7 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path) -> Kept:
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("store", ["files", "duckdb"])
-def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> None:
+def test_store_retains_configured_number_of_versions(tmp_path: Path, store: str) -> None:
     for versions, word in ((2, "versioned"), (0, "swap")):
         kept = Kept(tmp_path / word, store, versions)
         kept.make(1, 2, 3, 4)
@@ -102,14 +102,14 @@ def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> 
 
 
 @pytest.mark.mostly_slow(2)
-def test_versions_that_are_rolled_back_in_a_row_give_way_to_the_one_before_both(kept: Kept) -> None:
+def test_consecutive_rollbacks_restore_earlier_versions(kept: Kept) -> None:
     kept.make(1, 2, 3)
     assert (kept.back(2), kept.there()) == (True, 2)
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
 @pytest.mark.mostly_slow(2)
-def test_a_version_that_was_rolled_back_takes_no_room_from_those_that_stand(kept: Kept) -> None:
+def test_rolled_back_version_does_not_evict_valid_versions(kept: Kept) -> None:
     kept.make(1, 2, 3)
     assert kept.back(2)
     kept.make(4)
@@ -118,7 +118,7 @@ def test_a_version_that_was_rolled_back_takes_no_room_from_those_that_stand(kept
 
 
 @pytest.mark.slow
-def test_of_versions_that_were_rolled_back_no_more_are_kept_than_of_others(kept: Kept) -> None:
+def test_retention_limit_applies_to_rolled_back_versions(kept: Kept) -> None:
     kept.make(1)
     for generation in range(2, 8):
         kept.make(generation)
@@ -129,7 +129,7 @@ def test_of_versions_that_were_rolled_back_no_more_are_kept_than_of_others(kept:
 
 
 @pytest.mark.mostly_slow(2)
-def test_a_mount_that_lacks_operations_keeps_versions_as_well(
+def test_versioning_works_on_file_system_with_limited_operations(
     kept: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Mounted buckets and network drives: no links, modes, owners and locks, no flushed folders, busy files."""
@@ -168,7 +168,7 @@ def test_a_mount_that_lacks_operations_keeps_versions_as_well(
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("later", [3, 1_797_561_234, 2**63 - 1])
-def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept, later: int) -> None:
+def test_delayed_commit_does_not_replace_newer_version(kept: Kept, later: int) -> None:
     """Its node was restored from a backup meanwhile, and goes on from a much higher number; or not."""
     kept.make(1)
     late = kept.stage(2)
@@ -182,7 +182,7 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
 
 
 @pytest.mark.mostly_slow(2)
-def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(kept: Kept) -> None:
+def test_committing_version_already_committed_by_another_process_is_noop(kept: Kept) -> None:
     kept.make(1)
     late = kept.stage(2)
     (staged,) = kept.storage.iter_staged_versions(RELEASED)
@@ -195,7 +195,7 @@ def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(
     assert kept.there() == 3
 
 
-def test_what_a_writer_makes_again_with_the_same_content_stays_its_own(kept: Kept) -> None:
+def test_restaged_identical_content_can_still_be_committed_or_discarded(kept: Kept) -> None:
     """The node says of what it has staged that it is recorded, and means the version that stands."""
     kept.make(1, 2)
     for is_recorded in (False, True):
@@ -214,7 +214,7 @@ def test_what_a_writer_makes_again_with_the_same_content_stays_its_own(kept: Kep
     assert kept.back(2)
 
 
-def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
+def test_commit_raises_if_staged_data_is_gone(kept: Kept) -> None:
     kept.make(1)
     staged = kept.stage(2)
     kept.storage.discard(staged)
@@ -224,7 +224,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
 
 
 @pytest.mark.slow
-def test_another_coalition_counts_from_one(kept: Kept) -> None:
+def test_generations_restart_at_one_in_new_coalition(kept: Kept) -> None:
     """A store outlives the throw-away coalition that it was tried in."""
     kept.make(7)
     for generation in (1, 2):
@@ -233,14 +233,14 @@ def test_another_coalition_counts_from_one(kept: Kept) -> None:
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
-def test_the_same_version_made_anew_is_no_version_before(kept: Kept) -> None:
+def test_rewriting_same_generation_does_not_evict_earlier_versions(kept: Kept) -> None:
     kept.make(1, 2, 3)
     kept.make(3)
     assert kept.there() == 3
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
-def test_no_version_replaces_one_whose_records_cannot_be_read(
+def test_commit_does_not_replace_version_with_unreadable_sidecar(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be a later one. When the disk works again, the version is kept as an earlier one."""
@@ -263,7 +263,7 @@ def test_no_version_replaces_one_whose_records_cannot_be_read(
 
 
 @pytest.mark.slow
-def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
+def test_concurrent_commits_leave_latest_version_current(tmp_path: Path) -> None:
     kept = Kept(tmp_path, "files", versions=1_000)
     staged = {generation: kept.stage(generation) for generation in range(1, 21)}
     start = threading.Barrier(len(staged))
@@ -280,7 +280,7 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
     assert [each.number for each in made if each is not None] == list(range(1, 20))
 
 
-def test_a_process_that_is_alone_in_a_folder_is_waited_for_so_long_at_most(tmp_path: Path) -> None:
+def test_directory_lock_times_out_when_already_held(tmp_path: Path) -> None:
     with (
         lock_folder(tmp_path),
         pytest.raises(TimeoutError, match="has held the directory lock"),
@@ -291,7 +291,7 @@ def test_a_process_that_is_alone_in_a_folder_is_waited_for_so_long_at_most(tmp_p
         pass
 
 
-def test_a_late_copy_for_partners_leaves_the_later_one(tmp_path: Path) -> None:
+def test_delayed_partner_copy_does_not_overwrite_newer_copy(tmp_path: Path) -> None:
     kept = Kept(tmp_path, "files")
     shared = FolderExchange(tmp_path / "exchange")
     own, copy = tmp_path / "own" / "released.parquet", tmp_path / "exchange" / "released.parquet"
@@ -362,9 +362,7 @@ def writing(kept: Kept, table: pd.DataFrame) -> dg.AssetsDefinition:
 
 
 @pytest.mark.slow
-def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_that_comes(
-    node: FakeNode, kept: Kept
-) -> None:
+def test_next_write_commits_recorded_staged_version_regardless_of_age(node: FakeNode, kept: Kept) -> None:
     frame = pd.DataFrame({"n": [1], "sex": [1]})
     assert materialize(node, define_returning_asset(frame), resources=manager(kept)).success
     recorded(node, kept, 2)
@@ -376,7 +374,7 @@ def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_
     assert kept.asset.read_current("").digest == kept.digests[2]
 
 
-def test_what_the_node_knows_nothing_of_goes_after_a_day(node: FakeNode, kept: Kept) -> None:
+def test_stale_unrecorded_staged_version_is_deleted(node: FakeNode, kept: Kept) -> None:
     kept.stage(8)
     grow_old(kept)
     # As long as its writer lives, where the store can tell.

@@ -86,7 +86,7 @@ class Pipeline:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_what_a_wildcard_gives_away_is_named_with_its_data_class(place: Path) -> None:
+async def test_asset_published_by_wildcard_is_reported_with_data_class(place: Path) -> None:
     async with run_solo_node(place) as house:
         with dg.DagsterInstance.ephemeral() as instance:
             pipeline = Pipeline(place, house.home.path, patients(), instance)
@@ -114,7 +114,7 @@ async def test_what_a_wildcard_gives_away_is_named_with_its_data_class(place: Pa
             assert await pipeline.found() == {}
 
 
-def test_a_node_that_takes_no_note_stops_no_run(node: FakeNode, tmp_path: Path) -> None:
+def test_run_succeeds_when_node_lacks_publication_endpoints(node: FakeNode, tmp_path: Path) -> None:
     """An older one, say. The run says it all the same."""
 
     def unknown(form: Any) -> Any:
@@ -127,7 +127,7 @@ def test_a_node_that_takes_no_note_stops_no_run(node: FakeNode, tmp_path: Path) 
     assert get_materialization_metadata(result)["patients"]["comity/published_by_wildcard"] == "*"
 
 
-def test_without_an_answer_there_is_no_copy_until_the_next_read(
+def test_copy_is_postponed_to_next_read_when_release_request_fails(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def busy(form: ReleaseRequest) -> ReleaseResponse:
@@ -152,7 +152,7 @@ def test_without_an_answer_there_is_no_copy_until_the_next_read(
     assert (tmp_path / "exchange" / NORTH / "patients.parquet").exists()
 
 
-def test_a_copy_that_a_reader_finishes_is_told_of(
+def test_copy_completed_by_reader_is_reported_to_node(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its writer ended between the record and the copy."""

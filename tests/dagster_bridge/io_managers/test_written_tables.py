@@ -50,7 +50,7 @@ def csv(folder: Path, text: str) -> WrittenFile:
     return WrittenFile(folder / "scratch.csv")
 
 
-def test_a_path_is_text_as_well(node: FakeNode, tmp_path: Path) -> None:
+def test_written_file_accepts_string_path(node: FakeNode, tmp_path: Path) -> None:
     written = csv(tmp_path, "time,site\n1,2\n")
     assert made(node, tmp_path, WrittenFile(str(written.path)), "csv").success
     assert (tmp_path / "own/released.csv").read_text() == "time,site\n1,2\n"
@@ -60,9 +60,7 @@ def test_a_path_is_text_as_well(node: FakeNode, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_restricted_parquet_file_drops_metadata_and_unused_categories(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
     whole = pd.DataFrame({"time": [1, 2, 3], "site": pd.Categorical(["a", "a", "RARE"])})
     kept = whole[whole["site"] == "a"]
@@ -81,9 +79,7 @@ def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
     assert list(pd.read_parquet(file)["site"].cat.categories) == ["a"]
 
 
-def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_pandas_row_index_in_parquet_does_not_violate_permit(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = make_restrict_decider(["time"])
     frame = pd.DataFrame({"time": [1, 2, 3]})
     frame[frame["time"] > 1].to_parquet(tmp_path / "scratch.parquet")
@@ -100,7 +96,7 @@ def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
         (pa.array([["a"]], pa.list_(pa.dictionary(pa.int8(), pa.string()))), "column_not_restrictable"),
     ],
 )
-def test_a_column_that_can_hide_others_is_refused_whoever_writes_it(
+def test_column_that_can_hide_data_is_refused_whether_returned_or_written(
     node: FakeNode, tmp_path: Path, column: Any, code: str
 ) -> None:
     node.otherwise = make_restrict_decider(["time"])
@@ -114,7 +110,7 @@ def test_a_column_that_can_hide_others_is_refused_whoever_writes_it(
 
 
 @pytest.mark.slow
-def test_a_second_column_of_a_permitted_name_is_refused(node: FakeNode, tmp_path: Path) -> None:
+def test_duplicate_column_name_is_refused(node: FakeNode, tmp_path: Path) -> None:
     twice = pa.table([pa.array([1]), pa.array(["anna"])], names=["time", "time"])
     for decide in (make_restrict_decider(["time"]), decide_execute):
         node.otherwise = decide
@@ -122,7 +118,7 @@ def test_a_second_column_of_a_permitted_name_is_refused(node: FakeNode, tmp_path
 
 
 @pytest.mark.slow
-def test_without_a_restriction_a_file_stays_as_it_was_written(node: FakeNode, tmp_path: Path) -> None:
+def test_unrestricted_file_is_stored_unchanged(node: FakeNode, tmp_path: Path) -> None:
     table = pa.table({"time": [{"t": 1}]}).replace_schema_metadata({"geo": "{}"})
     assert made(node, tmp_path, parquet(tmp_path, table), "parquet").success
     written = (tmp_path / "scratch.parquet").read_bytes()
@@ -133,7 +129,7 @@ def test_without_a_restriction_a_file_stays_as_it_was_written(node: FakeNode, tm
 
 
 @pytest.mark.slow
-def test_a_csv_file_as_people_save_it_is_one_table_for_every_reader(node: FakeNode, tmp_path: Path) -> None:
+def test_nonstandard_csv_is_normalized_using_given_settings(node: FakeNode, tmp_path: Path) -> None:
     written = csv(tmp_path, "Report\ntime;site\n1,5;a\n")
     assert codes(made(node, tmp_path, written, "csv")) == ["not_a_table"]
     settings = WrittenFile(written.path, header=2, decimal=",")
@@ -142,7 +138,7 @@ def test_a_csv_file_as_people_save_it_is_one_table_for_every_reader(node: FakeNo
 
 
 @pytest.mark.slow
-def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, tmp_path: Path) -> None:
+def test_csv_with_more_cells_than_header_columns_is_discarded(node: FakeNode, tmp_path: Path) -> None:
     """R's `write.table` writes the names of rows so."""
     node.otherwise = make_restrict_decider(["time"])
     written = csv(tmp_path, '"time"\n"patient-17",1\n"patient-18",2\n')
@@ -164,7 +160,7 @@ def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, 
         (["1e1", "10"], False),
     ],
 )
-def test_groups_of_a_csv_file_are_those_of_its_texts(
+def test_csv_groups_are_compared_as_strings(
     node: FakeNode, tmp_path: Path, sites: list[str], *, fits: bool
 ) -> None:
     node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
@@ -175,7 +171,7 @@ def test_groups_of_a_csv_file_are_those_of_its_texts(
         assert codes(result) == ["staged_rows_not_permitted"]
 
 
-def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) -> None:
+def test_sampled_csv_preserves_original_strings(node: FakeNode, tmp_path: Path) -> None:
     decide = make_restrict_decider(["time", "site"], BY_SITE)
     node.otherwise = lambda form: replace(decide(form), way="sampled")
     written = csv(tmp_path, "time,site\n1,007\n2,7\n3,NA\n4,NA\n")
@@ -186,7 +182,7 @@ def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sites", [["NA", "NA", "DE", "DE"], ["", "", "x", "x"], ["a\rb", "a\rb"]])
-def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
+def test_csv_groups_with_na_empty_or_multiline_keys_are_written(
     node: FakeNode, tmp_path: Path, sites: list[str]
 ) -> None:
     node.otherwise = make_restrict_decider(["site"], BY_SITE)
@@ -208,7 +204,7 @@ def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     ],
 )
 @pytest.mark.parametrize("form", ["csv", "parquet"])
-def test_a_partition_is_told_by_its_key_and_not_by_a_number(
+def test_partition_column_is_matched_to_key_as_string(
     node: FakeNode, tmp_path: Path, site: object, partition: str, form: str, *, fits: bool
 ) -> None:
     options: dict[str, Any] = {

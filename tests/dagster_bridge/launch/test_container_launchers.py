@@ -131,7 +131,7 @@ def execute_job(made: RunQueue, place: Path, job: str) -> None:
         assert not result.success
 
 
-def test_executors_find_the_settings_of_the_inner_launcher(
+def test_container_executors_use_inner_launcher_settings(
     tmp_path: Path, node: FakeNode, engine: Engine
 ) -> None:
     file = tmp_path / "contained.py"
@@ -153,7 +153,7 @@ def test_executors_find_the_settings_of_the_inner_launcher(
     assert (pod["containers"][0]["image"], pod["serviceAccountName"]) == ("ours:2", "dagster")
 
 
-def test_a_worker_that_kubernetes_does_not_know_has_time_to_begin(
+def test_run_unknown_to_kubernetes_fails_only_after_start_timeout(
     tmp_path: Path, node: FakeNode, engine: Engine
 ) -> None:
     file = tmp_path / "contained.py"

@@ -65,9 +65,7 @@ def asked_at(made: RunQueue, run: str) -> int:
     return made.get_tag_timestamp(run, "asked_at")
 
 
-def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_duplicate_scheduled_run_is_canceled_and_references_held_run(made: RunQueue, node: FakeNode) -> None:
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
     later = [made.submit("a", tags=TICK) for _ in range(2)]
@@ -88,7 +86,7 @@ def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
 
 
 @pytest.mark.quick
-def test_what_a_person_executes_again_is_no_tick(made: RunQueue, node: FakeNode) -> None:
+def test_manual_reexecution_is_not_treated_as_scheduled_run(made: RunQueue, node: FakeNode) -> None:
     """Dagster copies the tags of the schedule; what its daemon tries again has one more."""
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
@@ -102,7 +100,7 @@ def test_what_a_person_executes_again_is_no_tick(made: RunQueue, node: FakeNode)
     assert (made.get_status(by_hand), made.get_status(by_daemon)) == ("QUEUED", "CANCELED")
 
 
-def test_a_run_that_has_ended_keeps_no_tick_from_being_held(made: RunQueue, node: FakeNode) -> None:
+def test_finished_run_does_not_cause_scheduled_run_to_be_canceled(made: RunQueue, node: FakeNode) -> None:
     first = submitted(made, "a", tags=TICK)
     node.held_already = first
     # By force: nobody tells our queue.
@@ -111,9 +109,7 @@ def test_a_run_that_has_ended_keeps_no_tick_from_being_held(made: RunQueue, node
     assert (made.get_status(later), node.ended_runs) == ("QUEUED", [first])
 
 
-def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_over(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_runs_sharing_permit_launch_one_at_a_time(made: RunQueue, node: FakeNode) -> None:
     runs = [made.submit("a"), made.submit("a")]
     made.run_daemon_iterations()
     node.decisions["a"] = decide_execute
@@ -132,7 +128,7 @@ def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_ove
     assert len(node.launches) == before + 1
 
 
-def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeNode) -> None:
+def test_launch_request_lists_other_active_runs(tmp_path: Path, node: FakeNode) -> None:
     node.set_governed_patterns("*/a", "*/other")
     node.decisions = {"a": decide_execute, "other": decide_defer}
     with open_launch_queue(tmp_path, node) as made:
@@ -152,7 +148,7 @@ def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeN
         }
 
 
-def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: FakeNode) -> None:
+def test_node_is_notified_whenever_held_run_ends(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, old, forced = (made.submit("a") for _ in range(3))
         made.run_daemon_iterations()
@@ -168,9 +164,7 @@ def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: Fake
         assert node.ended_runs == [cancelled, forced, old]
 
 
-def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_node_is_notified_of_run_canceled_during_vote(made: RunQueue, node: FakeNode) -> None:
     run = made.submit("a")
 
     def cancelled(form: StepRequest) -> StepResponse:
@@ -182,9 +176,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
     assert (made.get_status(run), node.ended_runs) == ("CANCELED", [run])
 
 
-def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_run_with_withdrawn_intent_is_canceled_without_new_request(made: RunQueue, node: FakeNode) -> None:
     run = submitted(made, "a")
     node.stands[run] = "withdrawn"
     made.run_daemon_iterations(2)
@@ -195,7 +187,7 @@ def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again
 
 
 @pytest.mark.quick
-def test_a_held_run_says_who_declined_why_and_what_to_do(made: RunQueue, node: FakeNode) -> None:
+def test_held_run_tag_shows_who_declined_with_reason_and_remedy(made: RunQueue, node: FakeNode) -> None:
     said = "declined by spiffe://clinic-south.example/operator/1, dpo of clinic-south.example: too early"
 
     def declined(form: StepRequest) -> StepResponse:
@@ -216,9 +208,7 @@ def test_a_held_run_says_who_declined_why_and_what_to_do(made: RunQueue, node: F
     assert "declined" not in made.get_comity_tags(run)["needs"]
 
 
-def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_run_held_for_missing_input_is_released_when_input_arrives(made: RunQueue, node: FakeNode) -> None:
     node.decisions["a"] = lacking
     run = submitted(made, "a")
     assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
@@ -241,7 +231,7 @@ def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(
 OVER = {"hold": "released", "held_since": "not held any more", "needs": "nothing any more"}
 
 
-def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path, node: FakeNode) -> None:
+def test_hold_tags_are_reset_when_run_is_no_longer_held(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, forced, too_long = (made.submit("a") for _ in range(3))
         made.run_daemon_iterations()
@@ -267,7 +257,7 @@ def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path,
         )
 
 
-def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, node: FakeNode) -> None:
+def test_hold_timeout_honors_legacy_held_since_tag(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a")
         since = made.get_tag_timestamp(run, "held_since")
@@ -279,7 +269,7 @@ def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, n
 
 
 @pytest.mark.quick
-def test_the_process_of_a_run_looks_at_no_other(made: RunQueue) -> None:
+def test_run_process_does_not_poll_held_runs(made: RunQueue) -> None:
     run = made.submit("a", tags={"comity/hold": "held"})
     # As every executor does.
     made.instance.event_log_storage.get_pool_config()
@@ -288,7 +278,7 @@ def test_the_process_of_a_run_looks_at_no_other(made: RunQueue) -> None:
     assert "held_since" in made.get_comity_tags(run)
 
 
-def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
+def test_deferred_outputs_are_split_into_separate_held_run(tmp_path: Path, node: FakeNode) -> None:
     def without_two(form: StepRequest) -> StepResponse:
         said = decide_execute(form)
         outputs = [each for each in said.outputs if each.asset != f"{MEMBER}/two"]
@@ -311,7 +301,7 @@ def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Pat
 
 
 @pytest.mark.quick
-def test_who_makes_assets_only_together_is_told_what_to_do(tmp_path: Path, node: FakeNode) -> None:
+def test_partly_permitted_multi_asset_fails_with_can_subset_hint(tmp_path: Path, node: FakeNode) -> None:
     def left_alone(form: StepRequest) -> StepResponse:
         said = decide_execute(form)
         outputs = [each for each in said.outputs if each.asset == f"{MEMBER}/left"]

@@ -48,7 +48,7 @@ defs = govern(
 """
 
 
-def test_a_job_of_several_processes_is_gated_and_bound(node: FakeNode, tmp_path: Path) -> None:
+def test_multiprocess_job_is_gated_and_recorded(node: FakeNode, tmp_path: Path) -> None:
     node.decisions = {
         "released": make_restrict_decider(["time"]),
         "pooled": decide_execute,

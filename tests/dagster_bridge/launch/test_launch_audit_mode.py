@@ -26,7 +26,7 @@ GOVERN
 """
 
 
-def test_a_run_under_observation_asks_nobody(tmp_path: Path, node: FakeNode) -> None:
+def test_run_in_audit_mode_sends_no_launch_request(tmp_path: Path, node: FakeNode) -> None:
     """Neither does one that reads an enforced asset. The two others differ in what is enforced."""
     node.otherwise = decide_execute
     node.set_governed_patterns("*/**")
@@ -40,9 +40,7 @@ def test_a_run_under_observation_asks_nobody(tmp_path: Path, node: FakeNode) -> 
         assert form.run == mixed
 
 
-def test_a_run_that_no_intent_could_hold_is_launched_where_no_policy_is_enforced(
-    tmp_path: Path, node: FakeNode
-) -> None:
+def test_run_too_large_for_intent_is_launched_in_audit_mode(tmp_path: Path, node: FakeNode) -> None:
     node.set_governed_patterns("*/total")
     with open_launch_queue(tmp_path, node, definitions=MANY) as made:
         refused = made.submit("total")

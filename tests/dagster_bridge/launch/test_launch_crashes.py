@@ -119,7 +119,7 @@ FURTHER = pytest.mark.thorough("a process that ends before the next call leaves 
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [False, pytest.param(True, marks=FURTHER)], ids=["before", "after"])
 @pytest.mark.parametrize("scenario", list(ENDS), ids=lambda scenario: scenario.__name__)
-def test_no_run_is_left_in_limbo(
+def test_crash_during_launch_leaves_no_run_stuck(
     tmp_path: Path,
     node: FakeNode,
     scenario: Scenario,
@@ -159,7 +159,7 @@ def test_no_run_is_left_in_limbo(
     assert max(times for _, times in ended) == max(times for _, times in ENDS[scenario])
 
 
-def test_a_run_whose_process_is_not_found_has_time_to_begin(tmp_path: Path, node: FakeNode) -> None:
+def test_run_with_missing_worker_fails_only_after_start_timeout(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node) as made:
         run = made.submit("a")
         made.run_daemon_iterations()
@@ -172,7 +172,7 @@ def test_a_run_whose_process_is_not_found_has_time_to_begin(tmp_path: Path, node
         assert made.get_status(run) == "FAILURE"
 
 
-def test_a_run_of_which_nothing_can_be_told_hinders_no_other(
+def test_health_check_error_for_one_run_does_not_affect_others(
     tmp_path: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with open_launch_queue(tmp_path, node) as made:

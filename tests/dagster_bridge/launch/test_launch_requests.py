@@ -193,7 +193,7 @@ def loaded(file: Path) -> dg.Definitions:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, form: str) -> None:
+def test_step_request_matches_launch_request(tmp_path: Path, node: FakeNode, form: str) -> None:
     body, select, options = FORMS[form]
     text = f"{HEAD}\n{body}\ndefs = dg.Definitions(assets=made)\n{TAIL}"
     govern = (
@@ -237,7 +237,7 @@ def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, fo
             assert replace(same, sources=None) == replace(asked, wait_s=0.0, sources=None)
 
 
-def test_a_run_of_many_steps_is_asked_for_in_one_question(tmp_path: Path, node: FakeNode) -> None:
+def test_run_with_many_steps_sends_one_capped_launch_request(tmp_path: Path, node: FakeNode) -> None:
     text = """
 import dagster as dg
 from comity.dagster_bridge import govern

@@ -97,7 +97,7 @@ async def apart(function: Any, *args: Any, **kwargs: Any) -> Any:
     return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
 
 
-async def test_a_webserver_and_a_daemon_launch_what_is_permitted(place: Path, tmp_path: Path) -> None:
+async def test_webserver_and_daemon_launch_only_permitted_runs(place: Path, tmp_path: Path) -> None:
     """One service for all: its four programs, and not what they do, take the time."""
     async with serving(place, tmp_path) as (house, dagster, here):
         await runs_are_permitted_and_refused(house, dagster)

@@ -55,7 +55,7 @@ def begins_in_time(made: RunQueue, run: str) -> None:
         assert made.get_status(run) == status, after_s
 
 
-def test_a_run_has_the_same_time_to_begin_in_every_zone(tmp_path: Path, node: FakeNode, zone: str) -> None:
+def test_start_timeout_is_independent_of_time_zone(tmp_path: Path, node: FakeNode, zone: str) -> None:
     with open_launch_queue(tmp_path, node) as made:
         run = made.submit("a")
         made.run_daemon_iterations()
@@ -66,7 +66,7 @@ def test_a_run_has_the_same_time_to_begin_in_every_zone(tmp_path: Path, node: Fa
         begins_in_time(made, run)
 
 
-def test_a_run_has_the_same_time_to_begin_with_a_server_west_of_utc(tmp_path: Path, node: FakeNode) -> None:
+def test_start_timeout_is_correct_with_postgresql_west_of_utc(tmp_path: Path, node: FakeNode) -> None:
     with run_postgresql("America/Los_Angeles") as url:
         storage = {"postgres": {"postgres_url": url}}
         with open_launch_queue(tmp_path, node, storage=storage) as made:

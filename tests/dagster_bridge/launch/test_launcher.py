@@ -63,7 +63,7 @@ def submitted(made: RunQueue, *assets: str, **options: Any) -> str:
 
 
 @pytest.mark.quick
-def test_a_permitted_run_is_handed_over_and_says_so(made: RunQueue) -> None:
+def test_permitted_run_is_launched_and_tagged(made: RunQueue) -> None:
     run = submitted(made, "a")
     assert list(made.launched_run_ids) == [run]
     assert made.get_status(run) == "STARTING"
@@ -73,7 +73,7 @@ def test_a_permitted_run_is_handed_over_and_says_so(made: RunQueue) -> None:
     assert metadata["comity/outcome"] == "execute"
 
 
-def test_a_restricted_run_is_not_said_to_do_everything(made: RunQueue, node: FakeNode) -> None:
+def test_restricted_run_is_tagged_with_outcome_and_cause(made: RunQueue, node: FakeNode) -> None:
     left_out = CodedReason("column_left_out", message="a column is left out")
     node.decisions["a"] = lambda form: replace(make_restrict_decider(["n"])(form), causes=[left_out])
     run = submitted(made, "a")
@@ -84,7 +84,7 @@ def test_a_restricted_run_is_not_said_to_do_everything(made: RunQueue, node: Fak
     }
 
 
-def test_the_cause_that_decides_comes_first(made: RunQueue, node: FakeNode) -> None:
+def test_reason_tag_lists_decisive_cause_first(made: RunQueue, node: FakeNode) -> None:
     left_out = CodedReason("column_left_out", message="a column is left out")
     node.decisions = {
         "a": lambda form: replace(make_restrict_decider(["n"])(form), causes=[left_out]),
@@ -94,7 +94,7 @@ def test_the_cause_that_decides_comes_first(made: RunQueue, node: FakeNode) -> N
     assert made.get_comity_tags(run)["reason"] == "purpose_not_allowed, column_left_out"
 
 
-def test_the_table_of_a_run_says_which_ways_were_looked_at(made: RunQueue, node: FakeNode) -> None:
+def test_run_metadata_lists_evaluated_execution_modes(made: RunQueue, node: FakeNode) -> None:
     ways = [
         ExecutionModePrediction(
             "dry_run", "refuse", causes=[CodedReason("no_trials", message="trials are not wanted")]
@@ -111,7 +111,7 @@ def test_the_table_of_a_run_says_which_ways_were_looked_at(made: RunQueue, node:
     ]
 
 
-def test_a_run_that_no_policy_speaks_of_asks_nobody(made: RunQueue, node: FakeNode) -> None:
+def test_ungoverned_run_sends_no_launch_request(made: RunQueue, node: FakeNode) -> None:
     free, plain = made.submit("free"), made.submit(job="plain")
     made.run_daemon_iterations()
     assert sorted(made.launched_run_ids) == sorted([free, plain])
@@ -120,9 +120,7 @@ def test_a_run_that_no_policy_speaks_of_asks_nobody(made: RunQueue, node: FakeNo
 
 
 @pytest.mark.quick
-def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_launch_request_separates_ready_steps_from_later_steps(made: RunQueue, node: FakeNode) -> None:
     submitted(made, "a", "b", "c", "other")
     (form,) = node.launches
     assert [unit.step for unit in form.steps] == ["a", "other"]
@@ -131,14 +129,14 @@ def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(
     assert [unit.inputs for unit in form.later] == [[], []]
 
 
-def test_what_a_run_reads_from_outside_is_an_input(made: RunQueue, node: FakeNode) -> None:
+def test_upstream_asset_outside_run_is_listed_as_input(made: RunQueue, node: FakeNode) -> None:
     submitted(made, "b", "c")
     (form,) = node.launches
     assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.steps] == [("b", ["a"])]
     assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
 
 
-def test_runs_are_told_apart_by_their_configuration(made: RunQueue, node: FakeNode) -> None:
+def test_launch_request_distinguishes_run_configs_ignoring_key_order(made: RunQueue, node: FakeNode) -> None:
     for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
         made.submit("a", config={"ops": {"a": {"config": config}}})
     submitted(made, "a")
@@ -149,7 +147,7 @@ def test_runs_are_told_apart_by_their_configuration(made: RunQueue, node: FakeNo
 # What waits
 
 
-def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode) -> None:
+def test_deferred_run_is_held_and_tagged_with_needs(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     with open_launch_queue(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
         run = submitted(made, "a")
@@ -172,7 +170,7 @@ def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("limits", [[{"key": "team", "value": "x", "limit": 1}], None])
-def test_limits_of_the_instance_do_not_release_what_is_held(
+def test_instance_concurrency_limits_do_not_release_held_run(
     tmp_path: Path, node: FakeNode, limits: list[dict[str, Any]] | None
 ) -> None:
     node.decisions["a"] = decide_defer
@@ -186,7 +184,7 @@ def test_limits_of_the_instance_do_not_release_what_is_held(
         assert list(made.launched_run_ids) == (ours[:1] if limits else ours)
 
 
-def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: RunQueue, node: FakeNode) -> None:
+def test_held_run_updates_needs_tag_and_is_released_automatically(made: RunQueue, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     run = submitted(made, "a")
     node.decisions["a"] = lambda form: replace(
@@ -202,7 +200,7 @@ def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: RunQ
     assert message == "Comity: The run is permitted."
 
 
-def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
+def test_held_run_survives_daemon_and_node_restarts(tmp_path: Path) -> None:
     with create_fake_node_directory() as home:
         with FakeNode(home, {"a": decide_defer}, decide_execute).serve() as node:
             node.set_governed_patterns("*/a")
@@ -217,7 +215,7 @@ def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.quick
-def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: RunQueue, node: FakeNode) -> None:
+def test_canceling_held_run_logs_its_pending_needs(made: RunQueue, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     run = submitted(made, "a")
     made.instance.run_coordinator.cancel_run(run)
@@ -233,7 +231,7 @@ def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: RunQueue,
     assert list(made.launched_run_ids) == []
 
 
-def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) -> None:
+def test_held_run_fails_after_maximum_hold_time(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a")
@@ -249,7 +247,7 @@ def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) 
         assert list(made.launched_run_ids) == []
 
 
-def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
+def test_governed_run_is_held_while_node_is_down(tmp_path: Path) -> None:
     with create_fake_node_directory() as home:
         node = FakeNode(home, {}, decide_execute)
         node.set_governed_patterns("*/a")
@@ -271,9 +269,7 @@ def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
 
 
 @pytest.mark.quick
-def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
-    tmp_path: Path, node: FakeNode
-) -> None:
+def test_launch_uses_code_location_credential_unless_run_has_ticket(tmp_path: Path, node: FakeNode) -> None:
     line = (
         f'govern(defs, home="{node.home}", purpose="care", code_root="{tmp_path}", credential="{"c1" * 32}")'
     )
@@ -287,7 +283,7 @@ def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
 # What ends
 
 
-def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Path, node: FakeNode) -> None:
+def test_refused_run_fails_with_causes_and_is_not_retried(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = decide_refuse
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
     with open_launch_queue(tmp_path, node, **retries) as made:
@@ -316,7 +312,7 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("given", "after"), [({}, "3"), ({"dagster/max_retries": "5"}, "5")])
-def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
+def test_permitted_reexecution_of_refused_run_restores_retries(
     tmp_path: Path, node: FakeNode, given: dict[str, str], after: str
 ) -> None:
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
@@ -336,7 +332,7 @@ def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
         assert (tags["dagster/max_retries"], tags["dagster/retry_on_asset_or_op_failure"]) == (after, "true")
 
 
-def test_definitions_that_nobody_governed_make_nothing_governed(tmp_path: Path, node: FakeNode) -> None:
+def test_run_of_governed_asset_fails_if_govern_was_not_called(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node, "pass") as made:
         run, free = made.submit("a"), made.submit("free")
         made.run_daemon_iterations()
@@ -347,7 +343,9 @@ def test_definitions_that_nobody_governed_make_nothing_governed(tmp_path: Path, 
         )
 
 
-def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, node: FakeNode) -> None:
+def test_launch_gate_is_skipped_for_definitions_with_different_govern_options(
+    tmp_path: Path, node: FakeNode
+) -> None:
     line = (
         f'one = govern(dg.Definitions(assets=[a]), home="{node.home}", purpose="care", code_root="{tmp_path}")\n'
         f'two = govern(dg.Definitions(assets=[other]), home="{node.home}", purpose="study", code_root="{tmp_path}")\n'
@@ -359,9 +357,7 @@ def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, nod
 
 
 @pytest.mark.quick
-def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_run_canceled_during_vote_is_not_launched(made: RunQueue, node: FakeNode) -> None:
     run = made.submit("a")
 
     def cancelled(form: StepRequest) -> StepResponse:
@@ -374,9 +370,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
 
 
 @pytest.mark.quick
-def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
-    made: RunQueue, node: FakeNode
-) -> None:
+def test_superseded_launch_attempt_does_not_start_run(made: RunQueue, node: FakeNode) -> None:
     run = made.submit("a")
 
     def overtaken(form: StepRequest) -> StepResponse:
@@ -392,7 +386,7 @@ def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
     assert list(made.launched_run_ids) == [run]
 
 
-def test_what_is_too_large_for_one_intent_ends_with_a_reason(
+def test_run_too_large_for_one_intent_fails_with_reason(
     made: RunQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from comity.dagster_bridge.introspection import asset_facts
@@ -404,7 +398,7 @@ def test_what_is_too_large_for_one_intent_ends_with_a_reason(
 
 
 @pytest.mark.quick
-def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: RunQueue, node: FakeNode) -> None:
+def test_run_with_nonexistent_partition_fails_immediately(made: RunQueue, node: FakeNode) -> None:
     node.otherwise = decide_defer
     run = submitted(made, "days", partition="sunday")
     assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("FAILURE", "facts_invalid")
@@ -413,7 +407,7 @@ def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: RunQueue, node
 
 
 @pytest.mark.quick
-def test_an_answer_that_is_no_decision_holds_the_run(made: RunQueue, node: FakeNode) -> None:
+def test_run_is_held_when_node_response_is_invalid(made: RunQueue, node: FakeNode) -> None:
     """It is not for each step, or a proxy has found no node."""
     run = made.submit("a")
     node.raw = b'{"steps": [], "later": []}'
@@ -433,7 +427,7 @@ def test_an_answer_that_is_no_decision_holds_the_run(made: RunQueue, node: FakeN
         {"comity/outcome": "execute", "comity/reason": "x" * 10_000},
     ],
 )
-def test_tags_that_somebody_else_wrote_decide_nothing(
+def test_forged_comity_tags_do_not_bypass_refusal(
     made: RunQueue, node: FakeNode, tags: dict[str, str]
 ) -> None:
     node.decisions["a"] = decide_refuse
@@ -443,7 +437,7 @@ def test_tags_that_somebody_else_wrote_decide_nothing(
     assert (made.get_status(run), list(made.launched_run_ids)) == ("FAILURE", [])
 
 
-def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNode) -> None:
+def test_future_held_since_tag_does_not_hold_run_forever(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     with open_launch_queue(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a", tags={"comity/hold": "held", "comity/held_since": "99999999999"})
@@ -452,7 +446,7 @@ def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNo
 
 
 @pytest.mark.quick
-def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: RunQueue, node: FakeNode) -> None:
+def test_reexecuted_narrowed_run_is_treated_as_new_run(made: RunQueue, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
     node.decisions["a"] = decide_refuse
     (child,) = narrowed(made, submitted(made, "a", "one", "two"))
@@ -476,7 +470,7 @@ def assets_left(made: RunQueue, run: str) -> set[str]:
     return {key.to_user_string() for key in made.get_run(child).asset_selection}
 
 
-def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: RunQueue, node: FakeNode) -> None:
+def test_narrowed_run_omits_refused_asset_and_its_descendants(made: RunQueue, node: FakeNode) -> None:
     node.decisions["a"] = decide_refuse
     # The configuration of what is left out goes along, and is the same for the node.
     config = {"ops": {"a": {"config": 1}, "other": {"config": 2}}}
@@ -496,7 +490,7 @@ def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: RunQueue, node
     assert metadata["comity/run_0"] == child
 
 
-def test_what_is_foreseen_to_be_refused_is_not_begun(made: RunQueue, node: FakeNode) -> None:
+def test_narrowed_run_omits_step_predicted_to_be_refused(made: RunQueue, node: FakeNode) -> None:
     node.decisions["b"] = decide_refuse
     run = submitted(made, "a", "b", "c")
     assert assets_left(made, run) == {"a"}
@@ -508,7 +502,7 @@ def test_what_is_foreseen_to_be_refused_is_not_begun(made: RunQueue, node: FakeN
     ]
 
 
-def test_a_deferral_that_is_foreseen_keeps_nothing_back(made: RunQueue, node: FakeNode) -> None:
+def test_predicted_deferral_does_not_hold_run(made: RunQueue, node: FakeNode) -> None:
     node.decisions["b"] = decide_defer
     run = submitted(made, "a", "b")
     assert list(made.launched_run_ids) == [run]
@@ -523,7 +517,7 @@ def only(*slots: tuple[str, str]) -> Any:
     return decide
 
 
-def test_a_range_of_partitions_is_made_in_its_permitted_parts(made: RunQueue, node: FakeNode) -> None:
+def test_partition_range_is_split_into_permitted_subranges(made: RunQueue, node: FakeNode) -> None:
     node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), decide_execute]
     run = submitted(made, "days", partition="mon", last="thu")
     first, second = narrowed(made, run)
@@ -539,7 +533,9 @@ def test_a_range_of_partitions_is_made_in_its_permitted_parts(made: RunQueue, no
 
 
 @pytest.mark.quick
-def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path, node: FakeNode) -> None:
+def test_two_dimensional_partition_range_is_split_into_permitted_subranges(
+    tmp_path: Path, node: FakeNode
+) -> None:
     """Dagster takes `mon|north` to `wed|west` for three days of two places: `tue|east` would be lost."""
     every = [f"{day}|{site}" for day in ("mon", "tue", "wed") for site in ("east", "north", "west")]
     wanted = [each for each in every if each not in ("mon|east", "wed|north")]
@@ -558,14 +554,16 @@ def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path
 
 
 @pytest.mark.quick
-def test_assets_that_are_made_together_are_made_together_or_not(made: RunQueue, node: FakeNode) -> None:
+def test_partly_permitted_non_subsettable_multi_asset_is_omitted_entirely(
+    made: RunQueue, node: FakeNode
+) -> None:
     node.decisions["whole"] = only(("left", ""))
     node.decisions["parts"] = only(("one", ""))
     run = submitted(made, "left", "right", "one", "two")
     assert assets_left(made, run) == {"one"}
 
 
-def test_a_narrowed_run_may_be_narrowed_again(made: RunQueue, node: FakeNode) -> None:
+def test_narrowed_run_can_be_narrowed_again(made: RunQueue, node: FakeNode) -> None:
     node.decisions["a"] = decide_refuse
     run = submitted(made, "a", "other", "one", "two")
     (child,) = narrowed(made, run)
@@ -579,7 +577,7 @@ def test_a_narrowed_run_may_be_narrowed_again(made: RunQueue, node: FakeNode) ->
 # Without the queue
 
 
-def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node: FakeNode) -> None:
+def test_deferred_run_fails_with_needs_when_there_is_no_queue(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = decide_defer
     coordinator = {"module": "dagster._core.run_coordinator", "class": "DefaultRunCoordinator"}
     with open_launch_queue(tmp_path, node, run_coordinator=coordinator) as made:
@@ -589,7 +587,7 @@ def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node:
         assert message == "Comity: The run is on hold. Waiting for: an approval by health/dpo."
 
 
-def test_ungoverned_units_of_a_governed_run_go_along(made: RunQueue, node: FakeNode) -> None:
+def test_narrowed_run_keeps_ungoverned_steps(made: RunQueue, node: FakeNode) -> None:
     node.decisions["free"] = decide_ungoverned
     node.decisions["a"] = decide_refuse
     run = submitted(made, "a", "free")

@@ -37,7 +37,7 @@ def waits(form: StepRequest) -> StepResponse:
     return replace(decide_defer(form), needs=[CodedReason("approval", message=reason)])
 
 
-def test_a_short_ticket_leaves_nothing_of_a_longer_one() -> None:
+def test_short_ticket_fully_replaces_longer_ticket_in_tags() -> None:
     short, launcher = b"short", SimpleNamespace(hold_max_s=60)
     with dg.DagsterInstance.ephemeral() as instance:
         tags = build_ticket_tags(bytes(2 * PART_CHARACTERS)) | {HELD_SINCE_TAG: "1"}

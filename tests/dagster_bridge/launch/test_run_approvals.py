@@ -94,7 +94,7 @@ async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str
         await trio.to_thread.run_sync(visited)
 
 
-async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approval_of_its_own(
+async def test_duplicate_of_approved_run_needs_separate_approval(
     place: Path,
 ) -> None:
     def visit(desk: Approved) -> None:
@@ -121,7 +121,7 @@ async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approv
     await among_runs(place, visit)
 
 
-async def test_what_was_approved_for_a_run_that_came_to_nothing_is_the_next_ones(place: Path) -> None:
+async def test_unused_approval_of_failed_run_is_reused_by_next_run(place: Path) -> None:
     def visit(desk: Approved) -> None:
         first = desk.made.submit("pooled")
         desk.approve(desk.held(first))
@@ -133,7 +133,7 @@ async def test_what_was_approved_for_a_run_that_came_to_nothing_is_the_next_ones
     await among_runs(place, visit)
 
 
-async def test_assets_that_are_made_only_together_wait_for_what_one_of_them_needs(place: Path) -> None:
+async def test_non_subsettable_multi_asset_is_held_if_one_output_needs_approval(place: Path) -> None:
     def visit(desk: Approved) -> None:
         run = desk.made.submit("pooled", "plain/a")
         desk.approve(desk.held(run))

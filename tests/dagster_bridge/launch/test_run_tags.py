@@ -13,7 +13,7 @@ from comity.node.client import compute_continuation_id
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
 
-def test_no_permitted_partition_is_dropped_however_many_gaps_there_are() -> None:
+def test_range_with_many_gaps_keeps_all_permitted_partitions_and_short_tag() -> None:
     """A year of days, without its Sundays. The tag that names the runs still fits into PostgreSQL."""
     days = tuple(f"{number:03}" for number in range(365))
     key = dg.AssetKey("daily")

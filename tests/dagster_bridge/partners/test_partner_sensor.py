@@ -70,7 +70,7 @@ class Watch:
         return list(data.run_requests or [])
 
 
-def test_a_run_is_asked_for_when_all_is_there_and_for_each_new_version(node: FakeNode) -> None:
+def test_requests_run_when_all_assets_exist_and_for_each_new_version(node: FakeNode) -> None:
     watch = Watch(node)
     assert watch.look() == []
     assert watch.skipped == f"Waiting for the first version of {NORTH}, {SOUTH}."
@@ -93,7 +93,7 @@ def test_a_run_is_asked_for_when_all_is_there_and_for_each_new_version(node: Fak
     assert len({first.run_key, second.run_key, third.run_key}) == 3
 
 
-def test_a_look_that_is_repeated_asks_for_the_same_run(node: FakeNode) -> None:
+def test_repeated_tick_requests_same_run_key(node: FakeNode) -> None:
     """Dagster kept the run and not the cursor: the key says that it is the same."""
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     watch = Watch(node)
@@ -102,7 +102,7 @@ def test_a_look_that_is_repeated_asks_for_the_same_run(node: FakeNode) -> None:
     assert [again.run_key for again in watch.look()] == [first.run_key]
 
 
-def test_each_partition_that_all_have_gets_a_run(node: FakeNode) -> None:
+def test_requests_run_for_each_partition_that_all_partners_have(node: FakeNode) -> None:
     watch = Watch(node, target=[daily])
     node.published = [version(NORTH, 1, "a"), version(NORTH, 2, "b"), version(SOUTH, 3, "b")]
     assert [each.partition_key for each in watch.look()] == ["b"]
@@ -111,7 +111,7 @@ def test_each_partition_that_all_have_gets_a_run(node: FakeNode) -> None:
     assert watch.look() == []
 
 
-def test_an_asset_without_partitions_counts_for_all(node: FakeNode) -> None:
+def test_unpartitioned_asset_applies_to_every_partition(node: FakeNode) -> None:
     watch = Watch(node, target=[daily])
     node.published = [version(NORTH, 1), version(SOUTH, 2, "a"), version(SOUTH, 3, "b")]
     assert [each.partition_key for each in watch.look()] == ["a", "b"]
@@ -119,7 +119,7 @@ def test_an_asset_without_partitions_counts_for_all(node: FakeNode) -> None:
     assert [each.partition_key for each in watch.look()] == ["a", "b"]
 
 
-def test_of_many_partitions_the_next_look_asks_for_the_rest(
+def test_run_requests_above_limit_carry_over_to_next_tick(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.dagster_bridge.partners.sensor.REQUESTS_MAX", 2)
@@ -129,7 +129,7 @@ def test_of_many_partitions_the_next_look_asks_for_the_rest(
 
 
 @pytest.mark.parametrize("cursor", ["", "{", '{"": 3}', "[]", '"\ud800"', "[" * 5_000])
-def test_a_cursor_that_is_none_forgets_and_stops_nothing(node: FakeNode, cursor: str) -> None:
+def test_invalid_cursor_is_treated_as_empty(node: FakeNode, cursor: str) -> None:
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     watch = Watch(node)
     watch.cursor = cursor
@@ -137,7 +137,7 @@ def test_a_cursor_that_is_none_forgets_and_stops_nothing(node: FakeNode, cursor:
     assert watch.look() == []
 
 
-def test_a_cursor_of_an_earlier_release_goes_on(node: FakeNode) -> None:
+def test_legacy_cursor_format_is_accepted(node: FakeNode) -> None:
     watch = Watch(node, target=[daily])
     node.published = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))]
     seen = hashlib.sha256("\n".join(["01" * 32] * 2).encode()).hexdigest()[:32]
@@ -146,7 +146,7 @@ def test_a_cursor_of_an_earlier_release_goes_on(node: FakeNode) -> None:
 
 
 @pytest.mark.slow
-def test_the_cursor_and_the_requests_of_thousands_of_partitions_fit_into_mysql(node: FakeNode) -> None:
+def test_cursor_and_requests_for_4000_partitions_fit_mysql_text_column(node: FakeNode) -> None:
     """Dagster keeps them together in a column of type TEXT, which has 65,535 bytes there."""
     met = {str(date(2010, 1, 1) + timedelta(n)): NOISE.randbytes(4).hex() for n in range(4_000)}
     cursor = _encode_cursor(met)
@@ -157,13 +157,13 @@ def test_the_cursor_and_the_requests_of_thousands_of_partitions_fit_into_mysql(n
     assert size + 150 * REQUESTS_MAX < 65_535
 
 
-def test_a_version_of_before_there_were_partitions_gets_no_run(node: FakeNode) -> None:
+def test_unpartitioned_version_of_partitioned_asset_triggers_no_run(node: FakeNode) -> None:
     watch = Watch(node, target=[daily])
     node.published = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, ""), (2, "a"))]
     assert [each.partition_key for each in watch.look()] == ["a"]
 
 
-def test_what_is_there_no_more_is_forgotten(node: FakeNode) -> None:
+def test_removed_partitions_are_dropped_from_cursor(node: FakeNode) -> None:
     watch = Watch(node, target=[daily])
     both = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))]
     node.published = both
@@ -175,9 +175,7 @@ def test_what_is_there_no_more_is_forgotten(node: FakeNode) -> None:
     assert set(_decode_cursor(watch.cursor)) == {"b"}
 
 
-def test_while_the_node_is_down_nothing_is_asked_for_and_nothing_is_lost(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_sensor_skips_and_keeps_cursor_while_node_is_down(node: FakeNode, tmp_path: Path) -> None:
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     watch = Watch(node)
     watch.look()
@@ -194,7 +192,7 @@ def test_while_the_node_is_down_nothing_is_asked_for_and_nothing_is_lost(
     assert len(watch.look()) == 1
 
 
-def test_with_an_exchange_only_what_lies_there_counts(node: FakeNode, tmp_path: Path) -> None:
+def test_sensor_with_exchange_waits_for_published_files(node: FakeNode, tmp_path: Path) -> None:
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     place = AssetFolder(tmp_path, shared=True)
 
@@ -211,14 +209,14 @@ def test_with_an_exchange_only_what_lies_there_counts(node: FakeNode, tmp_path: 
     assert len(watch.look()) == 1
 
 
-def test_what_it_watches_are_partners_assets(node: FakeNode) -> None:
+def test_rejects_empty_or_unqualified_watch_list(node: FakeNode) -> None:
     with pytest.raises(ConfigError, match="has no assets to watch"):
         partner_sensor("pooling", watch=[], target=[pooled], home=node.home)
     with pytest.raises(ConfigError, match="a partner's asset as MEMBER/PATH"):
         partner_sensor("pooling", watch=["released"], target=[pooled], home=node.home)
 
 
-def test_versions_are_told_apart_by_their_records(node: FakeNode) -> None:
+def test_new_record_with_same_digest_triggers_run(node: FakeNode) -> None:
     """Of equal generations and digests: another record is another version."""
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     watch = Watch(node)

@@ -49,7 +49,7 @@ def published(partition: str = "", generation: int = 3) -> PartnerAsset:
 
 
 @pytest.mark.slow
-def test_a_partners_asset_appears_with_its_provenance(node: FakeNode) -> None:
+def test_partner_asset_spec_includes_provenance(node: FakeNode) -> None:
     node.published = [published()]
     (spec,) = partner_assets(node.home, io_manager_key="files")
     assert spec.metadata["dagster/io_manager_key"] == "files"
@@ -76,7 +76,7 @@ def test_a_partners_asset_appears_with_its_provenance(node: FakeNode) -> None:
     assert node.steps[0].inputs[0].asset == "clinic-south.example/released"
 
 
-def test_partitions_of_a_partner_are_those_that_it_has_made(node: FakeNode) -> None:
+def test_partner_asset_lists_only_materialized_partitions(node: FakeNode) -> None:
     node.published = [published("2024-02", 5), published("2024-01", 4)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["2024-01", "2024-02"]
@@ -96,7 +96,7 @@ def exchange_with(folder: Path, *slots: tuple[str, str], member: str = "clinic-s
     return folder
 
 
-def test_what_lies_in_the_exchange_is_what_partners_publish(
+def test_lists_only_partner_assets_present_in_exchange(
     node: FakeNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     unpublished = replace(published(), asset="clinic-south.example/orders")
@@ -131,9 +131,7 @@ def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
     assert spec.key in [listed.key for listed in uncached]
 
 
-def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_sidecars_of_unknown_published_partitions_are_sent_to_node(node: FakeNode, tmp_path: Path) -> None:
     exchange = exchange_with(tmp_path, ("by/day", "2024-01/02"), ("by/day", "2024-01/03"))
     exchange_with(tmp_path, ("own", ""), member=MEMBER)
     node.set_governed_patterns("*/released")
@@ -153,7 +151,7 @@ def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(
 
 
 @pytest.mark.parametrize("partition", ["a...b", "x\ny", "\t", "a\0b"])
-def test_a_partition_that_dagster_cannot_hold_stops_nobody(
+def test_partition_key_rejected_by_dagster_is_skipped(
     node: FakeNode, partition: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.published = [published("fine"), published(partition)]
@@ -165,7 +163,7 @@ def test_a_partition_that_dagster_cannot_hold_stops_nobody(
     assert other.key.path[-1] == "other"
 
 
-def test_more_partitions_than_are_shown_stop_nobody(
+def test_only_newest_partitions_are_listed_above_limit(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("comity.dagster_bridge.partners.assets.PARTITIONS_MAX", 2)
@@ -203,7 +201,7 @@ def tables() -> list[dg.AssetsDefinition]:
 
 
 @pytest.mark.slow
-def test_a_requester_signs_one_ticket_for_a_run(node: FakeNode) -> None:
+def test_requester_signs_one_ticket_per_run(node: FakeNode) -> None:
     asked: list[TicketFacts] = []
 
     def sign(facts: TicketFacts) -> bytes:
@@ -223,7 +221,9 @@ def test_a_requester_signs_one_ticket_for_a_run(node: FakeNode) -> None:
         assert form.purpose == "survival_study"
 
 
-def test_a_ticket_may_lie_in_a_file(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ticket_is_read_from_comity_ticket_file(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "ticket"
     path.write_bytes(b"signed before")
     node.otherwise = decide_execute
@@ -234,7 +234,7 @@ def test_a_ticket_may_lie_in_a_file(node: FakeNode, tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("content", [None, b""])
-def test_without_the_ticket_that_was_named_nothing_runs(
+def test_step_fails_if_ticket_file_is_missing_or_empty(
     node: FakeNode, tmp_path: Path, content: bytes | None
 ) -> None:
     path = tmp_path / "ticket"
@@ -245,7 +245,7 @@ def test_without_the_ticket_that_was_named_nothing_runs(
     assert node.steps == []
 
 
-def test_options_that_exclude_each_other_are_an_error(node: FakeNode) -> None:
+def test_govern_rejects_conflicting_or_invalid_arguments(node: FakeNode) -> None:
     defs = dg.Definitions(assets=tables())
     requester = Requester("c1" * 32, lambda _: b"ticket")
     with pytest.raises(ConfigError, match="not both"):
@@ -258,7 +258,7 @@ def test_options_that_exclude_each_other_are_an_error(node: FakeNode) -> None:
         govern(tables()[0])
 
 
-def test_a_socket_and_a_token_do_where_the_home_is_out_of_reach(node: FakeNode) -> None:
+def test_govern_accepts_socket_and_token_instead_of_node_directory(node: FakeNode) -> None:
     made = tables()
     token = (node.home / "tokens" / "bridge").read_text().strip()
     govern(

@@ -42,9 +42,7 @@ def code_of_the_page(endpoint: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_partners_exchange_through_a_bucket_as_the_page_says(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_documented_bucket_exchange_example_runs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     homes = create_coalition(place, (NORTH, INSTITUTE))
     monkeypatch.setenv("STUDY_KEY", "nobody")
     monkeypatch.setenv("STUDY_SECRET", SECRET)
@@ -98,7 +96,7 @@ async def test_partners_exchange_through_a_bucket_as_the_page_says(
                 assert len((await trio.to_thread.run_sync(look, context)).run_requests) == 1
 
 
-async def test_a_copy_names_nothing_of_the_data_behind_it(place: Path) -> None:
+async def test_sidecar_of_copy_reveals_no_details_of_inputs(place: Path) -> None:
     """The sidecar has the ids of the inputs' records, and neither their names, rows nor size."""
     homes = create_coalition(place, (NORTH,))
     async with run_connected_nodes(homes) as houses:
@@ -111,7 +109,7 @@ async def test_a_copy_names_nothing_of_the_data_behind_it(place: Path) -> None:
     assert b"patients" not in sidecar
 
 
-def test_a_store_is_not_taken_for_a_folder_that_was_removed(
+def test_bucket_url_is_not_mistaken_for_removed_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

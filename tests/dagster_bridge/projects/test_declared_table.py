@@ -124,7 +124,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
 
 
 @pytest.mark.slow
-def test_steps_and_agents_read_what_was_recorded(project):
+def test_steps_and_agents_read_tables_that_match_their_records(project):
     node, file, _ = project
     assert materialized(import_definitions(str(file), "", [])[0]).success
 
@@ -148,7 +148,7 @@ def test_steps_and_agents_read_what_was_recorded(project):
 
 
 @pytest.mark.slow
-def test_a_trial_leaves_the_table_of_production_alone(project, tmp_path):
+def test_trial_run_does_not_write_production_table(project, tmp_path):
     node, file, _ = project
     sql("drop table if exists s.export")
     options = {

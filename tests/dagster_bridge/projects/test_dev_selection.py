@@ -85,7 +85,7 @@ def made(project: dg.Definitions, select: str, partition: str = "") -> set[str]:
     return {each.to_user_string() for each in job.asset_layer.selected_asset_keys}
 
 
-def test_a_selection_is_what_dagster_takes_and_what_people_type(project: dg.Definitions) -> None:
+def test_selection_accepts_dagster_syntax_and_plain_asset_names(project: dg.Definitions) -> None:
     everything = {"trips", "a b/c d", "p"}
     for select, wanted in {
         "*": everything,
@@ -104,7 +104,7 @@ def test_a_selection_is_what_dagster_takes_and_what_people_type(project: dg.Defi
     assert made(project, "trips, scanned", "a.csv") == {"trips", "scanned"}
 
 
-def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Definitions) -> None:
+def test_unmaterializable_assets_and_their_descendants_are_skipped(project: dg.Definitions) -> None:
     run = part(project, "*")
     assert {check.name for check in run.job.asset_layer.asset_graph.asset_check_keys} == {"own", "some"}
     left = run.skipped
@@ -134,7 +134,7 @@ def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Def
     }
 
 
-def test_a_selection_of_which_nothing_can_be_made_is_one_sentence(project: dg.Definitions) -> None:
+def test_selection_with_nothing_to_materialize_raises_one_line_error(project: dg.Definitions) -> None:
     for select, partition, *phrases in (
         ("tirps", "", "'tirps' does not match any asset", "trips"),
         ("key:tirps", "", "'key:tirps' does not match any asset", "trips"),

@@ -64,13 +64,13 @@ def names(definitions: dg.Definitions) -> list[str]:
     return [each["asset"] for each in describe_project(definitions)["assets"]]
 
 
-def test_a_file_by_itself(node: FakeNode, tmp_path: Path) -> None:
+def test_loads_standalone_file(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "beside.py", "NAME = 'found'\n")
     text = f"from beside import NAME\n{ASSET}\ndefs = dg.Definitions([table])\n"
     assert names(governed(node, tmp_path, file=written(tmp_path / "a_project.py", text))) == ["table"]
 
 
-def test_a_file_of_a_package_is_imported_by_its_whole_name(node: FakeNode, tmp_path: Path) -> None:
+def test_file_in_package_is_imported_by_qualified_name(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "pack" / "__init__.py", "")
     written(tmp_path / "pack" / "assets.py", ASSET)
     text = "import dagster as dg\nfrom .assets import table\nassert __name__ == 'pack.definitions'\n"
@@ -78,12 +78,12 @@ def test_a_file_of_a_package_is_imported_by_its_whole_name(node: FakeNode, tmp_p
     assert names(governed(node, tmp_path, file=file)) == ["table"]
 
 
-def test_a_module_by_its_name(node: FakeNode, tmp_path: Path) -> None:
+def test_loads_module_by_name(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "src" / "named" / "__init__.py", f"{ASSET}\ndefs = dg.Definitions([table])\n")
     assert names(governed(node, tmp_path, module="named", search=[str(tmp_path / "src")])) == ["table"]
 
 
-def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> None:
+def test_missing_module_error_reports_module_name(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "shop" / "__init__.py", "")
     written(tmp_path / "shop" / "definitions.py", "import sho")
     for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
@@ -94,7 +94,7 @@ def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> No
         governed(node, tmp_path, module="shop.definitions")
 
 
-def test_it_has_the_directory_and_the_variables_of_the_project(
+def test_project_loads_with_its_working_directory_and_dotenv(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path.cwd())
@@ -117,7 +117,7 @@ assert (os.environ["A_SETTING"], os.environ["DAGSTER_HOME"]) == ("after", "/of/t
     ["", "@dg.definitions\ndef defs():\n    return dg.Definitions([table])\n"],
     ids=["loose assets", "lazy"],
 )
-def test_definitions_that_are_none_yet(node: FakeNode, tmp_path: Path, end: str) -> None:
+def test_loads_loose_assets_and_lazy_definitions(node: FakeNode, tmp_path: Path, end: str) -> None:
     assert names(governed(node, tmp_path, file=written(tmp_path / "p.py", f"{ASSET}\n{end}"))) == ["table"]
 
 
@@ -131,15 +131,15 @@ def test_definitions_that_are_none_yet(node: FakeNode, tmp_path: Path, end: str)
         ("import dagster as dg\n", "no Definitions"),
     ],
 )
-def test_definitions_that_cannot_be_meant(node: FakeNode, tmp_path: Path, text: str, said: str) -> None:
+def test_missing_or_ambiguous_definitions_raise_project_error(
+    node: FakeNode, tmp_path: Path, text: str, said: str
+) -> None:
     with pytest.raises(ProjectError, match=said):
         governed(node, tmp_path, file=written(tmp_path / "q.py", text))
 
 
 @pytest.mark.slow
-def test_its_tables_go_to_the_preview_and_not_where_the_project_keeps_them(
-    node: FakeNode, tmp_path: Path
-) -> None:
+def test_tables_are_written_to_preview_instead_of_project_store(node: FakeNode, tmp_path: Path) -> None:
     real = tmp_path / "real"
     text = f"""{ASSET}
 defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(base_dir={str(real)!r})}})
@@ -158,7 +158,7 @@ defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_what_the_project_only_reads_is_loaded_by_its_own_manager(node: FakeNode, tmp_path: Path) -> None:
+def test_source_assets_are_loaded_by_project_io_manager(node: FakeNode, tmp_path: Path) -> None:
     text = f"""{ASSET}
 class Real(dg.ConfigurableIOManager):
     def handle_output(self, context, obj): raise SystemExit
@@ -181,7 +181,7 @@ defs = dg.Definitions(
     assert named == {f"outside.test/{name}" for name in ("observed", "only_named", "source", "spec")}
 
 
-def test_a_governed_project_is_tried_under_the_other_node(node: FakeNode, tmp_path: Path) -> None:
+def test_already_governed_project_runs_against_dev_node(node: FakeNode, tmp_path: Path) -> None:
     text = f"""{ASSET}
 from comity.dagster_bridge import govern, partner_assets
 
@@ -196,7 +196,7 @@ defs = govern(dg.Definitions([table, pooled, *partner_assets()]), purpose="analy
     assert [(each.step, each.purpose) for each in node.steps] == [("table", "dev"), ("pooled", "dev")]
 
 
-def test_what_cannot_be_bound_is_said_before_it_is_run(node: FakeNode, tmp_path: Path) -> None:
+def test_description_lists_unhashable_and_externally_stored_assets(node: FakeNode, tmp_path: Path) -> None:
     text = f"""{ASSET}
 @dg.asset
 def written() -> None: ...
@@ -220,7 +220,7 @@ defs = dg.Definitions([table, written, elsewhere], resources={{"warehouse": dg.m
     }
 
 
-def test_a_job_or_a_selection_is_run_once(
+def test_run_once_executes_job_or_selection(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))
@@ -260,7 +260,7 @@ defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables",
 
 
 @pytest.mark.slow
-def test_assets_with_partitions_need_to_be_told_which(
+def test_partitioned_assets_require_partition_option(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))
@@ -290,7 +290,7 @@ defs = dg.Definitions([table, clinics, wards], jobs=[dg.define_asset_job("daily"
         assert {each["assets"][0] for each in once["outcomes"] if each["outcome"] != "left out"} == made
 
 
-def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> None:
+def test_traceback_shows_only_project_frames(node: FakeNode, tmp_path: Path) -> None:
     file = written(tmp_path / "u.py", "def f():\n    return 1 / 0\n\nf()\n")
     with pytest.raises(ZeroDivisionError) as raised:
         governed(node, tmp_path, file=file)
@@ -301,7 +301,7 @@ def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> No
     assert len(shown) == 2
 
 
-def test_a_traceback_has_the_last_causes_of_an_error() -> None:
+def test_traceback_shows_last_causes_of_exception_chain() -> None:
     errors = [ValueError(f"link {number}") for number in range(CAUSES_MAX + 3)]
     # The chain is a circle.
     for error, cause in zip(errors, [*errors[1:], errors[0]], strict=True):
@@ -315,7 +315,9 @@ def test_a_traceback_has_the_last_causes_of_an_error() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_a_missing_manifest_names_dbt_parse(node: FakeNode, tmp_path: Path, *, is_wrapped: bool) -> None:
+def test_missing_dbt_manifest_error_suggests_dbt_parse(
+    node: FakeNode, tmp_path: Path, *, is_wrapped: bool
+) -> None:
     """A component of Dagster wraps the error in one that names only the component's file."""
     manifest = tmp_path / "target/manifest.json"
     text = f"""

@@ -47,7 +47,7 @@ def several(written_out: pd.DataFrame) -> pd.DataFrame:
     return written_out
 
 
-def test_columns_that_a_function_writes_out() -> None:
+def test_columns_are_inferred_from_literals_in_function_source() -> None:
     found = by_name(written_out, selected, changed, several)
     assert {name: list(each.columns) for name, each in found.items()} == {
         "written_out": ["email", "time"],
@@ -58,7 +58,7 @@ def test_columns_that_a_function_writes_out() -> None:
     assert found["changed"].mentioned == ["phone", "time"]
 
 
-def test_columns_that_a_definition_declares() -> None:
+def test_columns_are_read_from_declared_schema() -> None:
     kind = dg.DagsterType(lambda _, __: True, "Table", metadata={"schema": SCHEMA})
 
     @dg.asset(metadata={"dagster/column_schema": SCHEMA}, partitions_def=dg.StaticPartitionsDefinition(["a"]))
@@ -72,7 +72,7 @@ def test_columns_that_a_definition_declares() -> None:
     assert found["mart/typed"].group == "exports"
 
 
-def test_only_a_contract_of_dbt_names_all_columns() -> None:
+def test_dbt_columns_are_complete_only_with_enforced_contract() -> None:
     """Other models describe the columns that somebody wanted to explain. The rest would be withheld."""
 
     def model(name: str, **config: Any) -> Any:
@@ -85,7 +85,7 @@ def test_only_a_contract_of_dbt_names_all_columns() -> None:
     assert found["part"].mentioned == ["email", "time"]
 
 
-def test_columns_of_the_newest_version() -> None:
+def test_columns_are_read_from_latest_materialization() -> None:
     @dg.asset
     def loaded() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult(metadata={"dataframe_columns": SCHEMA})
@@ -96,7 +96,7 @@ def test_columns_of_the_newest_version() -> None:
         assert by_name(loaded, instance=instance)["loaded"].columns == ["email", "time"]
 
 
-def test_stores_and_effects() -> None:
+def test_reports_stores_and_external_effects() -> None:
     class Bucket(dg.ConfigurableIOManager):
         bucket: str
         password: str = "hidden"
@@ -128,7 +128,7 @@ def test_stores_and_effects() -> None:
     assert [name for name, each in found.items() if each.external_effect] == ["letters"]
 
 
-def test_steps_that_give_no_table() -> None:
+def test_detects_assets_that_return_no_table() -> None:
     @dg.asset
     def typed() -> None: ...
 

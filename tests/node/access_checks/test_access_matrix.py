@@ -86,7 +86,7 @@ def clinic():
         yield running
 
 
-def test_each_condition_and_each_use_has_its_cells():
+def test_matrix_covers_every_condition_and_use():
     # This clinic has no answers. tests/node/pooling tries that condition.
     # The scene `applied_lists_are_current` makes both conditions on lists false.
     # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
@@ -101,7 +101,7 @@ def test_each_condition_and_each_use_has_its_cells():
 @pytest.mark.parametrize(
     "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in SCENES]
 )
-def test_the_other_side_receives_only_what_is_cleared(clinic, scene):
+def test_recipient_receives_only_what_access_checks_allow(clinic, scene):
     clinic.prepare()
     with contextmanager(globals()[scene])(clinic):
         received = {use: "-+"[clinic.tries(use)] for use in ORDER}

@@ -114,7 +114,7 @@ def count(options):
 @pytest.mark.slow
 @pytest.mark.xdist_group("late copies")
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_step_retries_a_copy_unless_the_rules_would_withhold_more(study, tmp_path, name):
+def test_step_retries_copy_unless_current_rules_withhold_more(study, tmp_path, name):
     text, rules, reason = CHANGES[name]
     options = written_during_an_outage(study, tmp_path / "exchange")
     version = bytes.fromhex(study.north.get_latest_version("released")["actuation"])
@@ -131,7 +131,7 @@ def test_a_step_retries_a_copy_unless_the_rules_would_withhold_more(study, tmp_p
 
 
 @pytest.mark.xdist_group("late copies")
-def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
+def test_new_owner_rules_block_pending_copy_of_owner_data(study, tmp_path):
     north, institute = study.north, study.institute
     run_source_step(
         "source",
@@ -160,7 +160,7 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
 
 
 @pytest.mark.slow
-def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_shared_location():
+def test_why_scopes_failed_copy_to_partition_and_doctor_allows_shared_location():
     with run_study_harness() as here:
         study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
         only_institute = f'[[releases]]\ndata_class = "released"\nrecipients = ["{INSTITUTE}"]\n'
@@ -184,7 +184,7 @@ def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_share
 
 
 @pytest.mark.slow
-def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
+def test_why_distinguishes_permitted_request_from_earlier_invalidated_version():
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], OPEN)
@@ -202,7 +202,7 @@ def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
 
 
 @pytest.mark.slow
-def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_version_wait():
+def test_partner_reads_previous_copy_while_new_version_awaits_internal_approval():
     with run_study_harness() as here:
         study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
         north = study.north
@@ -225,7 +225,7 @@ def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_versi
             assert study.institute.get_latest_version("pooled")["inputs"] == [copied]
 
 
-def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
+def test_restore_that_lost_rule_withholds_keys_until_confirmed():
     with run_study_harness() as here:
         study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
         north = study.north
@@ -256,7 +256,7 @@ def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
 
 
 @pytest.mark.slow
-def test_a_version_that_comes_back_from_a_partner_does_not_skip_the_rules_at_home():
+def test_version_recovered_from_partner_does_not_bypass_internal_rules():
     with run_study_harness() as here:
         study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
         north = study.north
@@ -275,7 +275,7 @@ def test_a_version_that_comes_back_from_a_partner_does_not_skip_the_rules_at_hom
         assert study.read_as_institute().days[0] == 2
 
 
-def test_a_coalition_that_is_founded_later_stops_keys_only_if_its_rules_withhold_something():
+def test_later_coalition_blocks_keys_only_if_its_rules_withhold_data():
     with run_study_harness() as here:
         study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
         here.create_coalition("study", [study.north, study.institute], SEALED_POLICY)
@@ -289,7 +289,7 @@ def test_a_coalition_that_is_founded_later_stops_keys_only_if_its_rules_withhold
             study.read_as_institute()
 
 
-def test_the_specification_has_the_table():
+def test_specification_matches_access_check_table():
     page = (Path(__file__).parents[3] / "docs/spec/clearance.md").read_text().partition("## 2.")[2]
     rows = {
         name: re.findall(r"\w+", uses)
@@ -301,7 +301,7 @@ def test_the_specification_has_the_table():
     }
 
 
-async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
+async def test_access_grant_requires_access_check_and_lasts_one_call():
     request, worker = (
         AccessRequest("copy", create_standalone_core(MemoryCoalition(FOUR_MEMBERS), FOUR_MEMBERS[0])),
         WorkerThread("test"),
@@ -318,7 +318,7 @@ async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
 
 
 @pytest.mark.slow
-def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
+def test_why_stops_reporting_refused_copy_once_all_partners_receive_it():
     def copies(member):
         return north.bridge.check_release(ReleaseRequest(version, member, copying=True)).allowed
 

@@ -109,7 +109,7 @@ def require_every_tool(place: Path) -> None:
     assert "@example.org" not in json.dumps(said)
 
 
-def test_an_agent_does_what_the_page_says() -> None:
+def test_agent_guide_works_as_documented() -> None:
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
     with create_short_temp_dir() as place, closing(QuickTerminal(place)) as terminal:
         (rule,) = re.findall(r"^```cedar\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)

@@ -94,7 +94,7 @@ def clinic() -> Iterator[Clinic]:
         yield made
 
 
-def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
+def test_withdrawal_applies_to_next_query_and_cached_extracts(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     assert clinic.agent.query_rows("FROM stays ORDER BY 1") == [("p1",), ("p3",)]
     clinic.withdraw("p2", "p3")
@@ -106,7 +106,7 @@ def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
     assert len(clinic.member.list_records("own", "intent")) == intents
 
 
-def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) -> None:
+def test_withdrawal_applies_to_query_in_progress(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     cancel, intents = CancellationToken(), len(clinic.member.list_records("own", "intent"))
     # The query takes about a second.
@@ -119,7 +119,7 @@ def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) 
     assert is_late or unwrap_cells(asking.result()["rows"]) == [("p1",)]
 
 
-def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clinic) -> None:
+def test_withdrawal_applies_to_request_awaiting_approval(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     request, intent = clinic.deferred("query")
     clinic.officer.approve(intent)
@@ -131,7 +131,7 @@ def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clini
 
 
 @pytest.mark.quick
-def test_a_new_key_gives_new_pseudonyms(clinic: Clinic) -> None:
+def test_changing_shared_key_changes_pseudonyms(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "joined", {"id": ["p1"]})
     clinic.member.comity("key", "share", "study", "--out", clinic.member.home.parent / "key")
     before = clinic.agent.query_rows("FROM joined")
@@ -142,7 +142,7 @@ def test_a_new_key_gives_new_pseudonyms(clinic: Clinic) -> None:
     assert clinic.agent.call_tool("query", sql="FROM joined")["code"] == "key_not_shared"
 
 
-def test_a_table_that_fails_does_not_stop_another(clinic: Clinic) -> None:
+def test_unreadable_table_does_not_block_queries_on_other_tables(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "good", {"a": [1]})
     write_asset_version(clinic.member, "lost", {"b": [2]}).unlink()
     assert clinic.agent.call_tool("query", sql="FROM good, lost")["code"] == "data_unreadable"
@@ -150,7 +150,9 @@ def test_a_table_that_fails_does_not_stop_another(clinic: Clinic) -> None:
 
 
 @pytest.mark.quick
-def test_a_project_knows_when_its_code_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_project_detects_changed_module_after_failed_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "definitions.py").write_text("import changing_part\nraise ValueError('broken')\n")
@@ -164,7 +166,9 @@ def test_a_project_knows_when_its_code_has_changed(tmp_path: Path, monkeypatch: 
     assert project.has_changed()
 
 
-def test_a_table_with_too_many_partitions_is_refused(clinic: Clinic, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_query_rejects_table_with_too_many_partitions(
+    clinic: Clinic, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for day in "abc":
         write_asset_version(clinic.member, "days", {"n": [1]}, partition=day)
     monkeypatch.setattr(catalogue, "INPUTS_MAX", 2)
@@ -173,7 +177,7 @@ def test_a_table_with_too_many_partitions_is_refused(clinic: Clinic, monkeypatch
 
 
 @pytest.mark.quick
-def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
+def test_lineage_lists_only_assets_agent_may_read(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "board", {"n": [1]})
     write_asset_version(clinic.member, "released", {"n": [1]}, "board")
     said = create_agent(clinic.member, "--read", "released").call_tool("lineage", asset="released")
@@ -184,7 +188,7 @@ def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
-def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
+def test_canceled_call_stops_and_leaves_no_result(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
     cancel, permits = CancellationToken(), len(clinic.member.list_records("own", "start"))
     with ThreadPoolExecutor() as pool:
         pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
@@ -198,7 +202,7 @@ def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str])
     assert not list((clinic.member.home / "results").rglob("endless*"))
 
 
-def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
+def test_new_wait_call_supersedes_previous_wait(clinic: Clinic) -> None:
     request, intent = clinic.deferred("query")
     with ThreadPoolExecutor() as pool:
         old = pool.submit(clinic.agent.call_tool, "wait", request=request, seconds=60)
@@ -209,7 +213,7 @@ def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
         assert unwrap_cells(new.result()["rows"])[0] == ("p1",)
 
 
-def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clinic) -> None:
+def test_closing_stdin_stops_mcp_server_and_cancels_pending_wait(clinic: Clinic) -> None:
     request, intent = clinic.deferred("make", asset="drafts/fees")
     words = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]
     variables = build_clean_environment(COMITY_HOME=str(clinic.member.home))
@@ -235,7 +239,7 @@ def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clini
     assert clinic.agent.call_tool("wait", request=request, seconds=3)["outcome"] != "error"
 
 
-async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object) -> None:
+async def test_unmetered_calls_get_limited_share_of_worker_thread(autojump_clock: object) -> None:
     calls, used = AgentCallQueue(), {"looping": 0, "counted": 0}
 
     async def loop(name: str) -> None:

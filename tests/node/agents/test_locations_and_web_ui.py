@@ -74,7 +74,7 @@ if __name__ == "__main__":
 INTENT = 'step = "import"\n[outputs.out]\nasset = "imported"\nfile = "files/any name.csv"\nformat = "csv"\n'
 
 
-def test_versions_are_found_in_every_kind_of_place() -> None:
+def test_versions_are_found_in_every_kind_of_storage_location() -> None:
     with run_study_harness() as here:
         member, project = create_query_member(here), here.place / "definitions.py"
         here.create_coalition("own", [member], build_policy_toml({"*/**": "internal"}), RULES)
@@ -120,7 +120,7 @@ def test_versions_are_found_in_every_kind_of_place() -> None:
 
 
 @pytest.mark.xdist_group("browser")
-def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
+def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
     with run_study_harness() as here:
         member = create_query_member(here, page_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
         here.create_coalition("own", [member], POLICY, RULES)
@@ -162,7 +162,7 @@ def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
             assert screen.errors == []
 
 
-def test_an_extract_has_replaced_values_and_lacks_marked_rows() -> None:
+def test_extract_masks_values_and_drops_flagged_rows() -> None:
     entry = 'health\ncolumns = { id = "identifier", born = "plain", refused = "opt_out" }'
     rule = """
 @id("unnamed") @mode("restrict") @reason("personal_values")
@@ -189,7 +189,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
         assert "replace id with a purpose-specific pseudonym" in said
 
 
-def test_a_restored_node_keeps_the_calls_and_answers_the_next() -> None:
+def test_restored_node_keeps_call_history_and_serves_queries_once_confirmed() -> None:
     with run_study_harness() as here:
         member = create_query_member(here)
         here.create_coalition("own", [member], POLICY, RULES)

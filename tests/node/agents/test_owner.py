@@ -90,7 +90,7 @@ def clinic() -> Iterator[Clinic]:
         yield Clinic(here, member, institute, leads)
 
 
-def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Clinic) -> None:
+def test_suspension_applies_in_all_coalitions_and_stops_running_calls(clinic: Clinic) -> None:
     one = clinic.agent()
     assert one.query_rows("SELECT n, count(*) FROM released, patients GROUP BY 1") == [(6, 6)]
     starts = len(clinic.member.list_records("own", "start"))
@@ -132,7 +132,7 @@ def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Cl
         assert words in shown
 
 
-def test_narrowing_only_takes_away(clinic: Clinic) -> None:
+def test_narrowing_can_only_remove_permissions(clinic: Clinic) -> None:
     reads = ("--read", "patients", "--read", "notes")
     one = clinic.agent(*reads, "--asset", "drafts/**", "--rows-per-answer", 4, coalitions=("own",))
     one.issue_credential("--read", "clinic.example/**", "--rows-per-answer", 4, under=clinic.leads["study"])
@@ -158,7 +158,7 @@ def test_narrowing_only_takes_away(clinic: Clinic) -> None:
 
 
 @pytest.mark.quick
-def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clinic) -> None:
+def test_narrow_rejects_read_limit_overridden_by_asset_pattern(clinic: Clinic) -> None:
     one = clinic.agent("--asset", "**", coalitions=("own",))
     words = ("agent", "narrow", one.name, *clinic.key, "--read", "notes")
     assert "--read would have no effect" in clinic.member.run_for_output(*words, status=2)
@@ -166,7 +166,7 @@ def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clini
     assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
 
 
-def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> None:
+def test_delegate_requests_count_toward_delegator_quota(clinic: Clinic) -> None:
     one = clinic.agent("--read", "notes", "--requests-per-day", 3, "--delegations", 1, coalitions=("own",))
     below = create_agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
     # A failed query counts, too. This one needs no runner.
@@ -186,7 +186,7 @@ def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> N
     assert below.call_tool("assets")["outcome"] == "done"
 
 
-def test_a_suspension_with_an_end(clinic: Clinic) -> None:
+def test_timed_suspension_expires_without_restoring_replaced_credential(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
     assert "is in the past" in clinic.member.run_for_output(
         "agent", "suspend", one.name, "--until", "2020-01-01", status=2
@@ -203,7 +203,9 @@ def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     assert [(each["state"], each["suspended_until"]) for each in shown] == [("in force", 0), ("suspended", 0)]
 
 
-def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partner_sees_sql_only_when_needed_for_approval(
+    clinic: Clinic, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, approver = clinic.agent(), create_officer(clinic.institute)
 
     def at_partner(sql: str) -> tuple[dict, dict]:
@@ -229,12 +231,12 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
 
 
 @pytest.mark.quick
-def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
+def test_extract_cannot_be_recorded_as_version(clinic: Clinic) -> None:
     with pytest.raises(NodeError, match="cannot be recorded as a version"):
         clinic.member.make("_extracts/clinic.example/notes", "patients")
 
 
-def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> None:
+def test_suspend_all_takes_effect_while_partner_is_down(clinic: Clinic) -> None:
     one, direct = clinic.agent(), create_agent(clinic.member, "--read", "notes", "--coalition", "own")
     clinic.institute.stop()
     try:

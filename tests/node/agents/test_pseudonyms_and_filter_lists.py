@@ -129,7 +129,7 @@ def asking(shared: tuple[StudyMember, CredentialHolder]) -> CredentialHolder:
 
 
 @pytest.mark.slow
-def test_pseudonyms_are_not_replaced_again(clinic: StudyMember, asking: CredentialHolder) -> None:
+def test_pseudonyms_are_not_pseudonymized_twice(clinic: StudyMember, asking: CredentialHolder) -> None:
     first = made(clinic, "hidden/a", PATIENTS)
     assert first["id"][0] == compute_pseudonym(
         derive_data_key(NodeDirectory(clinic.home), "pseudonym study"), 11
@@ -143,7 +143,9 @@ def test_pseudonyms_are_not_replaced_again(clinic: StudyMember, asking: Credenti
 
 
 @pytest.mark.slow
-def test_a_list_counts_only_in_its_newest_version(clinic: StudyMember, asking: CredentialHolder) -> None:
+def test_only_latest_version_of_filter_list_is_accepted(
+    clinic: StudyMember, asking: CredentialHolder
+) -> None:
     first = made(clinic, "both/a", PATIENTS)
     assert made(clinic, "both/b", first, "both/a") == first
     made(clinic, "listed/a", PATIENTS)
@@ -160,7 +162,7 @@ def test_a_list_counts_only_in_its_newest_version(clinic: StudyMember, asking: C
 
 
 @pytest.mark.slow
-def test_a_withdrawal_reaches_what_an_agent_has_made_from_an_extract() -> None:
+def test_withdrawal_makes_agent_draft_from_extract_out_of_date() -> None:
     with run_study_harness() as here:
         member, listed = create_query_member(here), LIST.replace(")", ", within_days=0)")
         here.create_coalition(
@@ -176,7 +178,7 @@ def test_a_withdrawal_reaches_what_an_agent_has_made_from_an_extract() -> None:
 
 
 @pytest.mark.slow
-def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
+def test_agent_cannot_reverse_pseudonyms_or_probe_list_with_chosen_values(
     clinic: StudyMember, asking: CredentialHolder
 ) -> None:
     chosen = "SELECT i AS id, i AS clear FROM range(100) t(i)"
@@ -204,7 +206,9 @@ def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
 
 
 @pytest.mark.slow
-def test_an_agent_reads_its_drafts_of_an_extract(clinic: StudyMember, asking: CredentialHolder) -> None:
+def test_agent_can_read_own_drafts_derived_from_extract(
+    clinic: StudyMember, asking: CredentialHolder
+) -> None:
     made(clinic, "read/patients", PATIENTS)
     make(asking, "SELECT id, days FROM read.patients", "read/draft")
     assert asking.query_rows("SELECT count(*) FROM read.draft JOIN read.patients USING (id)") == [(2,)]
@@ -214,7 +218,7 @@ def test_an_agent_reads_its_drafts_of_an_extract(clinic: StudyMember, asking: Cr
 
 
 @pytest.mark.slow
-def test_a_preview_has_its_own_keys(clinic: StudyMember) -> None:
+def test_preview_uses_separate_pseudonym_keys(clinic: StudyMember) -> None:
     clinic.comity("key", "share", "study", "--out", clinic.home / "study.key")
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
     preview = {"credential": "preview/pr-1"}
@@ -238,7 +242,7 @@ def test_a_preview_has_its_own_keys(clinic: StudyMember) -> None:
 
 
 @pytest.mark.slow
-def test_pseudonyms_of_two_keys_are_never_joined_silently(
+def test_joining_pseudonyms_from_different_keys_warns_or_fails(
     clinic: StudyMember, asking: CredentialHolder
 ) -> None:
     care = made(clinic, "hidden/care", PATIENTS, purpose="care")
@@ -264,7 +268,7 @@ def test_pseudonyms_of_two_keys_are_never_joined_silently(
 
 
 @pytest.mark.slow
-def test_a_shared_key_serves_one_coalition() -> None:
+def test_shared_key_is_scoped_to_one_coalition() -> None:
     with run_study_harness() as here:
         clinic, north = here.member("clinic.example"), here.member("north.example")
         for name in ("a", "b"):
@@ -293,7 +297,7 @@ def test_a_shared_key_serves_one_coalition() -> None:
 
 
 @pytest.mark.slow
-def test_an_agent_joins_the_tables_of_a_partner_without_its_keys() -> None:
+def test_agent_joins_partner_tables_without_partner_keys() -> None:
     with run_study_harness() as here:
         clinic, north = create_query_member(here), here.member("north.example")
         here.create_coalition("a", [clinic, north], POLICY, RULES)
@@ -314,7 +318,7 @@ def test_an_agent_joins_the_tables_of_a_partner_without_its_keys() -> None:
 
 
 @pytest.mark.slow
-def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
     with run_study_harness() as here:
         clinic = here.member("clinic.example")
         here.create_coalition("own", [clinic], POLICY, RULES)
@@ -333,7 +337,7 @@ def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: py
         assert start_outputs(client, forms[1], late, late.outputs, reads=False)[0].outputs[0].values.keys
 
 
-def test_pseudonyms_of_another_key_are_refused_beside_real_values() -> None:
+def test_rejects_pseudonyms_from_other_key_mixed_with_raw_values() -> None:
     with run_study_harness() as here:
         clinic = here.member("clinic.example")
         here.create_coalition("own", [clinic], POLICY, RULES)
@@ -344,7 +348,7 @@ def test_pseudonyms_of_another_key_are_refused_beside_real_values() -> None:
 
 
 @pytest.mark.slow
-def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, asking, monkeypatch):
+def test_detects_agent_chosen_values_in_long_lineage_with_empty_cache(clinic, asking, monkeypatch):
     make(asking, "SELECT 11 AS id, 11 AS clear", "guesses")
     rows = made(clinic, "hidden/guesses", {"id": [11], "clear": [11]}, "guesses")
     made(clinic, "history", rows, "hidden/guesses")

@@ -62,7 +62,7 @@ def clinic() -> Iterator[Clinic]:
 
 
 @pytest.mark.slow
-def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
+def test_query_sees_only_restricted_extract(clinic: Clinic) -> None:
     said = clinic.agent.call_tool("query", sql="SELECT * FROM patients ORDER BY age DESC")
     assert [each["name"] for each in said["columns"]] == ["ward", "age", "diagnosis"]
     assert [each["classes"] for each in said["columns"]] == [[], [], ["sensitive"]]
@@ -86,7 +86,7 @@ def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Clinic) -> None:
+def test_permit_is_reused_across_queries_until_input_changes(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "raw/beds", {"beds": [1]})
     before = clinic.intents()
     assert clinic.agent.query_rows("SELECT sum(beds * floor) FROM raw.beds, raw.wards") == [(3,)]
@@ -102,7 +102,7 @@ def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Cli
 
 
 @pytest.mark.slow
-def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
+def test_tools_do_not_reveal_names_or_counts_of_withheld_data(clinic: Clinic) -> None:
     made = clinic.agent.call_tool("make", sql="SELECT ward FROM patients", asset="drafts/wards")
     listed = clinic.agent.call_tool("assets")
     tables = {each["asset"]: each for each in listed["tables"]}
@@ -142,7 +142,7 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     assert not {"7", "1"} & set(numbers)
 
 
-def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
+def test_undelegated_table_is_indistinguishable_from_missing_table(clinic: Clinic) -> None:
     said = [clinic.agent.call_tool("query", sql=f"FROM {name}") for name in ("board", "bored")]
     assert [each["code"] for each in said] == ["table_unknown"] * 2
     assert said[0]["message"].replace("board", "bored") == said[1]["message"]
@@ -151,7 +151,7 @@ def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
     assert clinic.agent.query_rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
 
 
-def test_all_assets_are_searched_once_for_a_statement(
+def test_asset_catalog_is_searched_once_per_statement(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     searches, search = [], catalogue.list_readable_assets
@@ -160,7 +160,7 @@ def test_all_assets_are_searched_once_for_a_statement(
     assert len(searches) == 1
 
 
-def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
+def test_why_reports_decision_for_latest_partition(clinic: Clinic) -> None:
     member, columns = clinic.member, {"a": ["age"], "b": ["age", "diagnosis"]}
     answer = member.step([OutputSpec("drafts/parts", *each) for each in columns.items()], "patients")
     member.record_outputs(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
@@ -169,7 +169,7 @@ def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_text_stays_a_cell(clinic: Clinic) -> None:
+def test_text_values_are_wrapped_as_cells_in_rows_and_errors(clinic: Clinic) -> None:
     said = clinic.agent.call_tool(
         "query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70"
     )
@@ -182,7 +182,7 @@ def test_text_stays_a_cell(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_values_arrive_exactly(clinic: Clinic) -> None:
+def test_query_returns_values_without_precision_loss(clinic: Clinic) -> None:
     moment = dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)
     columns = {
         "id": [2**60 + 1],
@@ -210,7 +210,7 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
         ("SELECT repeat('x', 20000)", 1, 1, "exceeds 10000 characters"),
     ],
 )
-def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:
+def test_query_result_reports_truncation(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:
     said = clinic.agent.call_tool("query", sql=sql, rows=rows)
     assert (len(said["rows"]), said["cut"]) == (got, bool(why))
     assert why in said["message"]
@@ -245,7 +245,9 @@ def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got:
     ],
     ids=lambda value: value[:30],
 )
-def test_anything_else_gets_a_typed_error_and_the_agent_goes_on(clinic: Clinic, sql: str, code: str) -> None:
+def test_rejected_sql_returns_typed_error_and_next_query_succeeds(
+    clinic: Clinic, sql: str, code: str
+) -> None:
     said = clinic.agent.call_tool("query", sql=sql.format(home=clinic.member.home))
     assert (said["outcome"], said["code"], said["rows"]) == ("error", code, []), said
     assert clinic.agent.query_rows("SELECT count(*) FROM patients") == [(6,)]
@@ -270,12 +272,12 @@ def test_anything_else_gets_a_typed_error_and_the_agent_goes_on(clinic: Clinic, 
         ("drop", {}, "form_invalid"),
     ],
 )
-def test_wrong_arguments_get_a_typed_error(clinic: Clinic, tool: str, arguments: dict, code: str) -> None:
+def test_invalid_arguments_return_typed_error(clinic: Clinic, tool: str, arguments: dict, code: str) -> None:
     said = clinic.agent.caller.call(tool, arguments)
     assert (said["outcome"], said["code"]) == ("error", code), said
 
 
-def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -> None:
+def test_make_records_version_whose_columns_inherit_classes(clinic: Clinic) -> None:
     sql = "SELECT ward, max(diagnosis) AS harmless, count(*) AS n FROM patients GROUP BY 1 ORDER BY 1"
     said = clinic.agent.call_tool("make", sql=sql, asset="drafts/by_ward")
     assert (said["rows_made"], said["rows"], [each["name"] for each in said["columns"]]) == (
@@ -296,14 +298,14 @@ def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -
 
 
 @pytest.mark.slow
-def test_a_made_column_shows_its_classes(clinic: Clinic) -> None:
+def test_make_reports_classes_of_derived_columns(clinic: Clinic) -> None:
     said = clinic.agent.call_tool(
         "make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes"
     )
     assert [each["classes"] for each in said["columns"]] == [[], ["sensitive"]], said
 
 
-def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
+def test_make_rejects_asset_materialized_by_another_program(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "drafts/nightly", {"a": [1]})
     said = clinic.agent.call_tool("make", sql="SELECT 2 AS a", asset="drafts/nightly")
     assert (said["code"], said["message"]) == (
@@ -313,7 +315,7 @@ def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
+def test_wait_resumes_deferred_query_after_restart_and_approval(clinic: Clinic) -> None:
     who = [f"spiffe://clinic.example/{clinic.officer.name}"]
     before = clinic.intents()
     explained = clinic.agent.call_tool("explain", sql="FROM salaries", asset="drafts/pay")
@@ -342,7 +344,7 @@ def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_changed_data_are_not_served(clinic: Clinic) -> None:
+def test_query_rejects_data_that_differs_from_its_record(clinic: Clinic) -> None:
     file = write_asset_version(clinic.member, "raw/changed", {"a": [1]})
     file.write_bytes(write_asset_version(clinic.member, "raw/other", {"a": [2]}).read_bytes())
     said = clinic.agent.call_tool("query", sql="FROM raw.changed")
@@ -353,7 +355,7 @@ def test_changed_data_are_not_served(clinic: Clinic) -> None:
     )
 
 
-def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:
+def test_query_refuses_version_after_failed_verification(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "raw/wrong", {"a": [1]})
     assert clinic.agent.query_rows("FROM raw.wrong") == [(1,)]
     clinic.member.comity("verification", "publish", "raw/wrong", "--failed")
@@ -362,7 +364,7 @@ def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:
 
 
 @pytest.mark.slow
-def test_partitions_are_one_table(clinic: Clinic) -> None:
+def test_partitions_are_queried_as_one_table(clinic: Clinic) -> None:
     for day in range(3):
         write_asset_version(
             clinic.member,
@@ -373,7 +375,7 @@ def test_partitions_are_one_table(clinic: Clinic) -> None:
     assert clinic.agent.query_rows("FROM raw.visits ORDER BY day") == [(0, None), (1, True), (2, True)]
 
 
-def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
+def test_call_requires_matching_single_use_ticket(clinic: Clinic) -> None:
     client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
     (credential,) = client.list_agent_credentials(caller.identity.signer.public_key.value.hex())
     form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")

@@ -240,7 +240,7 @@ FORMS = {
 
 
 @pytest.mark.slow
-async def test_every_route_has_its_roles_and_no_others(house: InProcessNode) -> None:
+async def test_each_route_allows_only_its_roles(house: InProcessNode) -> None:
     allowed = {
         **dict.fromkeys(BRIDGE, ("bridge",)),
         **dict.fromkeys(READER, ("reader", "operator")),
@@ -256,14 +256,14 @@ async def test_every_route_has_its_roles_and_no_others(house: InProcessNode) -> 
 
 
 @pytest.mark.slow
-async def test_who_has_no_token_learns_nothing(house: InProcessNode) -> None:
+async def test_missing_or_invalid_token_gets_401_on_any_path(house: InProcessNode) -> None:
     for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
         for token in ("", "x" * 43, token_of(house.home, "reader")[:-1]):
             status, problem = await trio.to_thread.run_sync(raw, house.home, request("GET", path, token))
             assert (status, problem["code"]) == (401, "token_wrong")
 
 
-async def test_a_token_is_sent_as_a_bearer_token(house: InProcessNode) -> None:
+async def test_token_requires_bearer_scheme(house: InProcessNode) -> None:
     token = token_of(house.home, "reader")
     for scheme, status in (("Bearer ", 200), ("Basic ", 401), ("", 401)):
         sent = request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
@@ -271,7 +271,7 @@ async def test_a_token_is_sent_as_a_bearer_token(house: InProcessNode) -> None:
 
 
 @pytest.mark.slow
-async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: InProcessNode) -> None:
+async def test_client_distinguishes_invalid_token_from_forbidden_role(house: InProcessNode) -> None:
     stranger = NodeClient(house.home.socket, "x" * 43)
     with pytest.raises(InvalidTokenError):
         await trio.to_thread.run_sync(stranger.get_status)
@@ -280,14 +280,14 @@ async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: InProcess
 
 
 @pytest.mark.slow
-async def test_a_token_is_asked_for_before_a_body_is_read(house: InProcessNode) -> None:
+async def test_token_is_checked_before_body_is_read(house: InProcessNode) -> None:
     sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
     assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
-async def test_a_body_is_bounded(house: InProcessNode, *, chunked: bool) -> None:
+async def test_rejects_oversized_request_body(house: InProcessNode, *, chunked: bool) -> None:
     token = token_of(house.home, "bridge")
     if chunked:
         chunk = b"100000\r\n" + b" " * 0x100000 + b"\r\n"
@@ -298,7 +298,7 @@ async def test_a_body_is_bounded(house: InProcessNode, *, chunked: bool) -> None
     assert (status, problem["code"]) == (413, "body_too_large")
 
 
-async def test_half_a_character_is_no_fault_of_the_node(house: InProcessNode) -> None:
+async def test_lone_surrogate_in_body_returns_422(house: InProcessNode) -> None:
     """An escape that JSON's grammar allows and no text can hold, in each way in which a body may bring it."""
     whole = json.dumps({"runs": ["run \U0001f600 \\ud800"]}).encode()
     half = b'{"runs": ["%s"]}'
@@ -316,14 +316,14 @@ async def test_half_a_character_is_no_fault_of_the_node(house: InProcessNode) ->
         assert status == 200 or said["code"] == "form_invalid"
 
 
-async def test_a_body_of_no_type_is_told_which_one_is_wanted(house: InProcessNode) -> None:
+async def test_missing_content_type_error_suggests_json(house: InProcessNode) -> None:
     sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
     status, said = await trio.to_thread.run_sync(raw, house.home, sent)
     assert (status, said["code"]) == (422, "form_invalid")
     assert "Content-Type: application/json" in said["hint"]
 
 
-async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
+async def test_stops_reading_endless_request_body(autojump_clock: trio.testing.MockClock) -> None:
     taken = 0
 
     async def endless() -> Message:
@@ -352,7 +352,7 @@ async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockCloc
     assert taken <= DRAINED_BYTES_MAX // BODY_BYTES_MAX + 1
 
 
-async def test_errors_are_problems(house: InProcessNode) -> None:
+async def test_errors_are_returned_as_problem_details(house: InProcessNode) -> None:
     bridge = token_of(house.home, "bridge")
     # What no record can say is no form either.
     measured = {
@@ -392,7 +392,7 @@ async def test_errors_are_problems(house: InProcessNode) -> None:
         assert (answered[0], answered[1]["code"]) == (status, code), sent[:60]
 
 
-async def test_the_document_describes_every_route_and_form(house: InProcessNode) -> None:
+async def test_openapi_document_describes_all_routes_and_schemas(house: InProcessNode) -> None:
     sent = request("GET", "/openapi.json", token_of(house.home, "reader"))
     _, document = await trio.to_thread.run_sync(raw, house.home, sent)
     routes = {(m.upper(), p) for p, methods in document["paths"].items() for m in methods}
@@ -411,7 +411,7 @@ async def test_the_document_describes_every_route_and_form(house: InProcessNode)
 
 
 @pytest.mark.slow
-async def test_the_socket_is_the_owners_alone(place: Path) -> None:
+async def test_socket_is_owner_only_and_removed_on_shutdown(place: Path) -> None:
     async with run_solo_node(place) as house:
         assert stat.S_IMODE(house.home.socket.stat().st_mode) == 0o600
         assert stat.S_IMODE(house.home.path.stat().st_mode) == 0o700
@@ -420,7 +420,7 @@ async def test_the_socket_is_the_owners_alone(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_log_holds_no_token_and_no_body(place: Path) -> None:
+async def test_log_contains_no_tokens_or_request_bodies(place: Path) -> None:
     lines = io.StringIO()
     root = logging.getLogger()
     before = root.handlers[:], root.level

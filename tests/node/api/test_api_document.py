@@ -168,7 +168,7 @@ async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
     }
 
 
-async def test_every_answer_is_one_that_the_document_describes(place: Path) -> None:
+async def test_all_responses_conform_to_openapi_document(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     home = homes[NORTH]
     settled = read_config(home.config)

@@ -46,7 +46,7 @@ from memory_coalition import NORTH, SOUTH, build_policy_body
 pytestmark = pytest.mark.slow_file
 
 
-async def test_governance_records_reach_every_member(place: Path) -> None:
+async def test_governance_record_propagates_to_every_member(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place)) as houses:
         north = houses[NORTH]
         record = sign_owner_policy(
@@ -64,7 +64,7 @@ async def test_governance_records_reach_every_member(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
+async def test_submit_rejects_malformed_foreign_and_node_generated_records(place: Path) -> None:
     homes = create_coalition(place, SOLO)
     other = create_coalition(place / "other", (SOUTH,))
     async with run_connected_nodes(homes) as houses:
@@ -102,7 +102,7 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         assert await refused(early.to_bytes()) == "authority_unknown"
 
 
-async def test_an_unknown_record_is_not_found(house: InProcessNode) -> None:
+async def test_unknown_record_raises_not_found(house: InProcessNode) -> None:
     with pytest.raises(NotFoundError):
         await house.call_api(lambda client: client.get_record("ab" * 32), "reader")
     with pytest.raises(NotFoundError):
@@ -112,7 +112,7 @@ async def test_an_unknown_record_is_not_found(house: InProcessNode) -> None:
     assert "plain/never" in str(excinfo.value)
 
 
-async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
+async def test_new_member_is_admitted_while_all_nodes_are_running(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
     homes = create_coalition(place)
     newcomer = create_member(place, "uni.example")
@@ -142,7 +142,7 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
         assert (await submit_step(fifth, build_step_request("plain/a"))).outcome == "execute"
 
 
-async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
+async def test_partner_joining_single_member_coalition_can_use_existing_versions(place: Path) -> None:
     (home,) = create_coalition(place, SOLO).values()
     newcomer = create_member(place, "uni.example")
     async with open_node_group() as here:
@@ -167,7 +167,7 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
     assert "create a second coalition" in describe_fault_tolerance(1)
 
 
-async def test_what_is_governed_is_written_down_for_programs_beside(house: InProcessNode) -> None:
+async def test_node_writes_governed_patterns_file_for_local_programs(house: InProcessNode) -> None:
     said = json.loads(house.home.governed.read_text())
     assert said == {
         "member": NORTH,

@@ -45,7 +45,7 @@ from memory_coalition import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 pytestmark = pytest.mark.slow
 
 
-async def test_a_step_from_intent_to_lineage(house: InProcessNode) -> None:
+async def test_step_is_permitted_recorded_and_verified_on_read(house: InProcessNode) -> None:
     answer = await submit_step(house, build_step_request("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes == {NORTH: "execute"}
@@ -65,21 +65,21 @@ async def test_a_step_from_intent_to_lineage(house: InProcessNode) -> None:
     assert NORTH in said.causes[0].message
 
 
-async def test_ungoverned_steps_are_answered_at_once(house: InProcessNode) -> None:
+async def test_ungoverned_step_returns_without_creating_intent(house: InProcessNode) -> None:
     answer = await submit_step(house, build_step_request("scratch", "scratch/read"))
     # Nothing is to be verified, either: nothing could vouch for it.
     assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
     assert await house.call_api(lambda client: client.list_intents(), "reader") == []
 
 
-async def test_another_members_asset_is_refused_though_no_policy_speaks_of_it(place: Path) -> None:
+async def test_refuses_write_to_another_members_asset_even_without_policy(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         await publish_automation_credential(houses[NORTH])
         answer = await submit_step(houses[NORTH], build_step_request(f"{SOUTH}/scratch"))
         assert (answer.outcome, answer.causes[0].code) == ("refuse", "not_the_writer")
 
 
-async def test_a_step_of_checks_alone_has_its_inputs_verified(house: InProcessNode) -> None:
+async def test_check_only_step_lists_governed_inputs_to_verify(house: InProcessNode) -> None:
     await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
     answer = await submit_step(
         house, build_step_request("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"])
@@ -87,7 +87,7 @@ async def test_a_step_of_checks_alone_has_its_inputs_verified(house: InProcessNo
     assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
 
 
-async def test_restriction_is_said_in_words(house: InProcessNode) -> None:
+async def test_restricted_step_returns_allowed_columns_and_obligation_messages(house: InProcessNode) -> None:
     await materialize_output(
         house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"p"
     )
@@ -101,7 +101,7 @@ async def test_restriction_is_said_in_words(house: InProcessNode) -> None:
     ]
 
 
-async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
+async def test_missing_credential_error_suggests_issue_command(place: Path) -> None:
     homes = create_coalition(place, SOLO)
     async with run_connected_nodes(homes) as houses:
         with pytest.raises(InvalidRequestError) as excinfo:
@@ -110,7 +110,7 @@ async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path
         assert "comity credential issue" in excinfo.value.hint
 
 
-async def test_the_newest_automation_credential_in_force_is_the_default(house: InProcessNode) -> None:
+async def test_default_credential_is_newest_valid_automation_credential(house: InProcessNode) -> None:
     newer = await publish_automation_credential(
         house, classes=("data-protection-officer",), purposes=("care",)
     )
@@ -126,7 +126,7 @@ async def test_the_newest_automation_credential_in_force_is_the_default(house: I
     assert shown["body"]["credential"] != newer.id.hex()
 
 
-async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: InProcessNode) -> None:
+async def test_explain_records_nothing_and_lists_what_would_unblock_step(house: InProcessNode) -> None:
     answer = await house.call_api(lambda client: client.explain(build_step_request("pooled")))
     assert answer.outcome == "defer"
     assert [need.code for need in answer.needs] == ["approval"]
@@ -150,7 +150,7 @@ async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: InProce
 # Several members
 
 
-async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) -> None:
+async def test_partner_input_records_are_fetched_before_evaluation(place: Path) -> None:
     homes = create_coalition(place)
     # Gossip would tell Clinic South of what nobody there has asked for.
     disable_gossip(homes[SOUTH])
@@ -243,7 +243,7 @@ async def approve_by_officer(officer: InProcessNode, author: InProcessNode, inte
     assert told["told"] == [author.ready.member]
 
 
-async def test_a_live_owner_that_is_down_is_named(place: Path) -> None:
+async def test_explain_reports_offline_owner_whose_live_consent_is_required(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place)) as houses:
         for member in (NORTH, INSTITUTE):
             await publish_automation_credential(houses[member])

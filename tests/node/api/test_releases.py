@@ -54,7 +54,7 @@ async def asked(house: InProcessNode, made: str, member: str = NORTH, **how: Any
 
 
 @pytest.mark.slow
-async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
+async def test_release_check_follows_current_policy(place: Path) -> None:
     releases = (Release("plain", (NORTH,), ("officer",)), Release("health", ("clinic-south.example",)))
     async with run_solo_node(place, policy=build_policy_body(releases=releases)) as house:
         versions = [await version(house, asset) for asset in ("plain/a", "patients")]
@@ -147,7 +147,7 @@ async def copies_waiting(house: InProcessNode) -> dict[str, list[tuple[str, Any]
     return found
 
 
-async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
+async def test_copy_requires_consent_of_approvers_and_other_owners(place: Path) -> None:
     """The institute's table is made from a clinic's, so the clinic has a say over copies."""
     policy = build_policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
     homes = create_coalition(place, (NORTH, SOUTH, INSTITUTE), policy=policy)
@@ -220,7 +220,7 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         assert await lacks(SOUTH) == [("copy_not_approved", SOUTH)]
 
 
-async def test_an_agreement_that_cannot_help_says_why(place: Path) -> None:
+async def test_ineffective_release_approval_explains_why(place: Path) -> None:
     policy = build_policy_body(releases=(Release("plain", ("*",), (OFFICER,)),))
     async with run_solo_node(place, policy=policy) as house:
         await version(house, "plain/a")

@@ -90,7 +90,7 @@ def request(path: str = "/") -> bytes:
 
 
 @pytest.mark.slow
-async def test_half_open_requests_hold_up_nobody(place: Path) -> None:
+async def test_incomplete_requests_do_not_block_other_clients(place: Path) -> None:
     """Ten times as many connections as there is room for, each with half a head: who asks is answered at once."""
     async with served(place, Waiting()) as door:
         half = [await door.connect(HEAD if number % 2 else b"") for number in range(10 * MOST)]
@@ -108,7 +108,7 @@ async def _is_closed(stream: trio.SocketStream) -> bool:
             return True
 
 
-async def test_a_request_that_is_being_answered_is_not_closed_for_another(place: Path) -> None:
+async def test_active_request_is_not_evicted_by_new_connection(place: Path) -> None:
     app = Waiting()
     async with served(place, app) as door:
         asked = [await door.connect(request("/wait")) for _ in range(MOST)]
@@ -134,7 +134,7 @@ async def all_begun(app: Waiting, count: int) -> None:
 
 
 @pytest.mark.slow
-async def test_who_does_not_read_its_answer_loses_its_place(
+async def test_client_that_does_not_read_response_is_disconnected(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_server, "SEND_TIMEOUT_S", 0.2)
@@ -149,7 +149,7 @@ async def test_who_does_not_read_its_answer_loses_its_place(
         assert len(await answer_of(held[0])) < LONG
 
 
-async def test_a_long_answer_that_is_read_may_take_long(
+async def test_large_response_does_not_time_out_while_client_keeps_reading(
     place: Path, mock_clock: trio.testing.MockClock
 ) -> None:
     async with served(place, Waiting()) as door:
@@ -169,7 +169,7 @@ async def test_a_long_answer_that_is_read_may_take_long(
 
 
 @pytest.mark.slow
-async def test_who_sends_many_requests_at_once_has_one_answer_while_others_wait(place: Path) -> None:
+async def test_pipelining_client_yields_connection_after_one_response_if_others_wait(place: Path) -> None:
     app = Waiting()
     async with served(place, app) as door:
         greedy = [await door.connect(many("/wait")) for _ in range(MOST)]
@@ -192,7 +192,7 @@ async def everything_of(stream: trio.SocketStream) -> bytes:
     return data
 
 
-async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_waiting_connections_is_limited(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "WAITING_CONNECTIONS_MAX", 3)
     app = Waiting()
     async with served(place, app) as door:
@@ -208,7 +208,7 @@ async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch
 
 
 @pytest.mark.slow
-async def test_half_a_head_is_given_up(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_headers_time_out(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "KEEP_ALIVE_S", 0.2)
     async with served(place, Waiting()) as door:
         stream = await door.connect(HEAD)
@@ -251,7 +251,7 @@ def sent(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
     return int(head.split()[1]), json.loads(body[body.index(b"{") : body.rindex(b"}") + 1])
 
 
-async def test_an_upgrade_to_a_web_socket_is_refused_and_is_no_fault(house) -> None:
+async def test_websocket_upgrade_is_rejected_and_node_keeps_running(house) -> None:
     token = house.home.get_token_path("reader").read_text().strip()
     for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
         answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))

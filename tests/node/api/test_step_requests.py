@@ -35,7 +35,7 @@ class Partners:
             await trio.sleep_forever()
 
 
-async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: object) -> None:
+async def test_unresponsive_writer_costs_only_one_timeout(autojump_clock: object) -> None:
     partners: Any = Partners(NORTH)
     slots = [
         InputPartition(f"{member}/released", str(day), PRODUCTION, known=member == SOUTH)
@@ -49,7 +49,7 @@ async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: 
     assert sum(each.startswith(NORTH) for each in partners.asked) < 400
 
 
-async def test_steps_that_read_the_same_ask_for_it_once(
+async def test_input_shared_by_steps_is_fetched_once(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, partners = MemoryCoalition(), Partners("nobody")

@@ -73,7 +73,7 @@ async def ask(access: WorkerAccess, call: Callable[[NodeClient], T]) -> T:
 
 
 @pytest.mark.slow
-async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
+async def test_worker_can_submit_covered_steps_until_token_is_revoked(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A proxy of the company is not for the node.
@@ -103,7 +103,7 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
 
 
 @pytest.mark.slow
-async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expired_token_error_reports_expiry(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_worker_host(place) as served:
         before = time.time() - 2 * 86_400
         with monkeypatch.context() as earlier:
@@ -114,7 +114,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
 
 
 @pytest.mark.slow
-async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node_is_trusted(
+async def test_accepts_all_ca_formats_and_rejects_wrong_ca_or_hostname(
     place: Path,
 ) -> None:
     async with run_worker_host(place, workers_names=("localhost",)) as served:
@@ -191,7 +191,7 @@ UNBOUNDED = {
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
 
 
-async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
+async def test_every_route_enforces_worker_token_scope(place: Path) -> None:
     async with run_worker_host(place) as served:
         answer = await submit_step(served.house, build_step_request("plain/b"))
         access = await served.issue("etl", "plain/a")
@@ -227,7 +227,7 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
         ).outcome == "ungoverned"
 
 
-async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path) -> None:
+async def test_worker_sees_only_held_runs_for_its_own_assets(place: Path) -> None:
     async with run_worker_host(place) as served:
 
         def launch(run: str, asset: str) -> LaunchRequest:
@@ -253,7 +253,7 @@ async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path)
         assert len((await ask(own, lambda its: its.abandon_run(AbandonRunRequest("run-1")))).withdrawn) == 1
 
 
-async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> None:
+async def test_preview_worker_is_limited_to_its_environment(place: Path) -> None:
     async with run_worker_host(place) as served:
         access = await served.issue("trial", "**", realm="preview/trial")
         with pytest.raises(
@@ -271,7 +271,7 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", ["before", "after", "within"])
-async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
+async def test_retry_after_lost_response_is_idempotent(
     place: Path, cut: CutPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.steps.node_access.retrying_client.RETRY_INTERVAL_S", 0.02)
@@ -310,7 +310,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
         assert len(why["refused"]) == 1
 
 
-async def test_a_certificate_that_ends_is_renewed_without_a_restart(
+async def test_expiring_certificate_is_renewed_without_restart(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.api.worker_port.RENEWAL_INTERVAL_S", 0.05)
@@ -327,7 +327,7 @@ async def test_a_certificate_that_ends_is_renewed_without_a_restart(
         assert not any(each.strip() in old for each in shown)
 
 
-async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node(
+async def test_idle_worker_connections_do_not_block_local_clients(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.api.worker_port.configure_connection_limit", lambda: 4)
@@ -356,7 +356,7 @@ async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node
         ),
     ],
 )
-def test_variables_that_do_not_belong_together(variables: dict[str, str], said: str) -> None:
+def test_rejects_inconsistent_environment_variables(variables: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         read_worker_access(variables)
 
@@ -371,6 +371,6 @@ def test_variables_that_do_not_belong_together(variables: dict[str, str], said: 
         ("https://n:1", "MI" + "A" * 62, "COMITY_CA is not a valid certificate"),
     ],
 )
-def test_a_variable_that_is_wrong_is_named(node: str, ca: str, said: str) -> None:
+def test_error_identifies_invalid_environment_variable(node: str, ca: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         NodeClient.from_worker_access(WorkerAccess(node, "token", ca))

@@ -34,7 +34,7 @@ def variables_in(text: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_documented_worker_commands_work(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(place)
     # The policy of this node covers `released`.
     page = PAGE.replace("partner_export", "released")
@@ -61,7 +61,7 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
         assert "The worker token is missing, invalid, or revoked" in said.errors
 
 
-def test_the_settings_of_the_page_are_settings() -> None:
+def test_documented_worker_settings_are_valid() -> None:
     found = re.search(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     assert found is not None
     workers = tomllib.loads(found[1])["workers"]

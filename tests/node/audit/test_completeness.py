@@ -39,7 +39,7 @@ from stopped_clinic import (
 pytestmark = pytest.mark.slow
 
 
-def test_a_whole_log_is_green_and_names_its_witness(clinic: StoppedClinic) -> None:
+def test_complete_log_passes_and_lists_its_witness(clinic: StoppedClinic) -> None:
     log = clinic.summary["log"]
     assert (clinic.summary["enforced"], log["exceptions"], log["shows"], log["unwitnessed"]) == (
         True,
@@ -65,7 +65,7 @@ def test_a_whole_log_is_green_and_names_its_witness(clinic: StoppedClinic) -> No
     run_comity("verify", clinic.first, "--witness", "nobody", status=2)
 
 
-def test_a_report_says_how_much_it_proves(clinic: StoppedClinic, place: Path) -> None:
+def test_report_states_its_level_of_proof(clinic: StoppedClinic, place: Path) -> None:
     copy = clinic.copy(place)
     assert copy.audit("--outcome", "refuse")[1]["log"]["shows"] == "records"
     folder, said = copy.audit("--no-bundles")
@@ -105,7 +105,7 @@ def test_a_report_says_how_much_it_proves(clinic: StoppedClinic, place: Path) ->
     ],
     ids=["columns", "subjects", "body", "header", "forged pruning", "leaf"],
 )
-def test_an_edit_of_the_store_names_the_record(
+def test_store_edit_finding_identifies_affected_record(
     clinic: StoppedClinic, place: Path, script, words, has_row
 ) -> None:
     copy = clinic.copy(place, script.replace("4e9", "4000000000"))
@@ -128,11 +128,13 @@ def test_an_edit_of_the_store_names_the_record(
     ],
     ids=["renumbered", "cut", "no log", "set back", "notes"],
 )
-def test_a_changed_log_is_a_finding(clinic: StoppedClinic, place: Path, script: str, words: str) -> None:
+def test_modified_log_is_reported_as_finding(
+    clinic: StoppedClinic, place: Path, script: str, words: str
+) -> None:
     assert is_reported_missing(clinic.copy(place, script).audit(status=1)[1], words)
 
 
-def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
+def test_earlier_report_detects_log_truncated_along_with_checkpoints(
     clinic: StoppedClinic, place: Path
 ) -> None:
     copy = clinic.copy(place, TRUNCATE_LOG_SQL + DELETE_CHECKPOINTS_SQL)
@@ -160,7 +162,9 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
     )
 
 
-def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: StoppedClinic, place: Path, monkeypatch) -> None:
+def test_detects_row_or_header_omitted_from_signed_report(
+    clinic: StoppedClinic, place: Path, monkeypatch
+) -> None:
     copy, matters = clinic.copy(place), row_writing.row_sources.iter_row_sources
     (refused,) = (row["record"] for row in read_decision_rows(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
@@ -181,7 +185,9 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: StoppedClinic, place:
         assert is_reported_missing(run_comity("verify", changed, "--json", status=1).json, words)
 
 
-def test_records_after_a_later_cosignature_are_late(clinic: StoppedClinic, place: Path, monkeypatch) -> None:
+def test_records_logged_after_later_cosignature_are_flagged_as_late(
+    clinic: StoppedClinic, place: Path, monkeypatch
+) -> None:
     copy = clinic.copy(place)
     monkeypatch.setattr(report_context, "now", lambda: int(time.time()) + 2 * LATE_S)
     (earlier,) = set(clinic.first.parent.glob("report-*")) - {clinic.first}
@@ -197,9 +203,7 @@ def test_records_after_a_later_cosignature_are_late(clinic: StoppedClinic, place
     assert copy.audit()[1]["log"]["late"] == []
 
 
-def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(
-    clinic: StoppedClinic, place: Path
-) -> None:
+def test_cosignature_dated_after_report_is_ignored(clinic: StoppedClinic, place: Path) -> None:
     for ahead, counts in ((0, True), (120, False)):
         copy = clinic.copy(place)
         copy.add_cosignature(int(time.time()) + ahead)
@@ -208,7 +212,7 @@ def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(
         assert any("dated after this report" in text for text in log["exceptions"]) != counts
 
 
-def test_a_later_period_has_all_ids_and_none_of_the_headers(
+def test_report_for_later_period_has_all_ids_but_no_headers(
     clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
     later = int(time.time()) + 86_400
@@ -224,7 +228,7 @@ def test_a_later_period_has_all_ids_and_none_of_the_headers(
     )
 
 
-def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(
+def test_history_continues_after_key_renewal_and_requires_previous_log(
     clinic: StoppedClinic, place: Path
 ) -> None:
     copy = clinic.copy(place)
@@ -244,7 +248,7 @@ def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(
     )
 
 
-def test_a_pruning_covers_its_own_records_and_no_change_of_control(
+def test_pruning_excuses_pruned_records_but_not_missing_control_records(
     clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
     whole = clinic.copy(place)
@@ -289,7 +293,9 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
     assert is_reported_missing(swapped.audit(*since, status=1)[1], "may describe governance changes")
 
 
-def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: StoppedClinic, place: Path) -> None:
+def test_signed_restore_explains_lost_records_but_breaks_continuity(
+    clinic: StoppedClinic, place: Path
+) -> None:
     copy, key = clinic.copy(place), clinic.home.path / "keys/organization.pem"
     run_comity("node", "backup", place / "backup", "--home", copy.home.path)
     run_comity("observe", "start", "plain/a", "--home", copy.home.path)
@@ -306,7 +312,7 @@ def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: StoppedC
     )
 
 
-def test_a_proof_of_two_histories_stands_in_the_report(clinic: StoppedClinic, place: Path) -> None:
+def test_report_includes_proof_of_conflicting_histories(clinic: StoppedClinic, place: Path) -> None:
     copy, fork = clinic.copy(place), clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     fork.run()
     notes = [
@@ -330,7 +336,7 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: StoppedClinic, pl
     assert any("two conflicting histories" in each for each in log["exceptions"])
 
 
-def test_a_store_of_an_earlier_release_has_no_log(clinic: StoppedClinic, place: Path) -> None:
+def test_report_from_older_store_states_that_it_has_no_log(clinic: StoppedClinic, place: Path) -> None:
     assert is_reported_missing(
         clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing"
     )
@@ -342,7 +348,7 @@ def test_a_store_of_an_earlier_release_has_no_log(clinic: StoppedClinic, place: 
     assert "has no log" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
 
 
-def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
+def test_stopped_node_report_passes_only_for_witnessed_period(
     clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
     last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
@@ -352,6 +358,6 @@ def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
     assert not copy.audit()[1]["enforced"]
 
 
-def test_a_period_before_the_log_is_not_green(clinic: StoppedClinic, place: Path) -> None:
+def test_period_before_log_start_is_flagged(clinic: StoppedClinic, place: Path) -> None:
     _, said = clinic.copy(place).audit("--until", "2020-01-01")
     assert [each for each in said["log"]["exceptions"] if "after the end of the reporting period" in each]

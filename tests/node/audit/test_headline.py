@@ -42,7 +42,7 @@ def unmet(folder, *words):
     return result.json["unmet"]
 
 
-def test_a_witnessed_report_is_green_also_as_a_zip_file(clinic, place):
+def test_witnessed_report_meets_all_requirements_as_folder_or_zip(clinic, place):
     archive = shutil.make_archive(str(place / "report"), "zip", clinic.first.parent, clinic.first.name)
     assert unmet(clinic.first) == unmet(archive, "--after", archive) == []
     assert not run_comity("verify", archive, "--json").json["roots_pinned"]
@@ -56,7 +56,7 @@ def test_a_witnessed_report_is_green_also_as_a_zip_file(clinic, place):
     )
 
 
-def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it():
+def test_single_member_report_has_no_warning_and_trusts_only_specified_witness():
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], HOME_POLICY)
@@ -79,7 +79,7 @@ def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it
         assert unmet(alone.audit()[0]) == ["enforced", "witnessed"]
 
 
-def test_a_pruning_leaves_the_rules_enforced():
+def test_pruning_does_not_affect_enforced_verdict():
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], HOME_POLICY)
@@ -97,7 +97,7 @@ def first_note(clinic):
 
 
 @pytest.mark.parametrize("script", ["", TRUNCATE_LOG_SQL], ids=["kept", "cut off"])
-def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, script):
+def test_old_cosignature_does_not_confirm_later_history(clinic, place, monkeypatch, script):
     copy, origin = (
         clinic.copy(place, script + DELETE_CHECKPOINTS_SQL),
         clinic.summary["log"]["logs"][0]["origin"],
@@ -111,13 +111,13 @@ def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, sc
     assert "Witnesses confirm the history: no, only up to" in run_comity("verify", folder).output
 
 
-def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic, place):
+def test_new_cosignature_on_old_checkpoint_does_not_confirm_later_records(clinic, place):
     copy = clinic.copy(place, DELETE_CHECKPOINTS_SQL)
     copy.add_cosignature(int(time.time()) + 25, first_note(clinic))
     assert unmet(copy.audit()[0], "--witness", EXTERNAL_WITNESS) == ["witnessed"]
 
 
-def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, monkeypatch):
+def test_node_cannot_backdate_records_out_of_witnessed_period(clinic, place, monkeypatch):
     copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.summary["headline"]["witnessed_until"]
     period, log = (
         ("--since", format_utc_timestamp(last - 3_600), "--until", format_utc_timestamp(last)),
@@ -139,7 +139,7 @@ def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, m
     assert (report["rows"], unmet(folder)) == (0, ["witnessed"])
 
 
-def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
+def test_one_witness_suffices_but_unresponsive_member_causes_warning():
     with run_study_harness() as here:
         north, institute, east = map(here.member, (NORTH, INSTITUTE, EAST))
         here.create_coalition("study", [north, institute, east], STUDY_POLICY)
@@ -151,7 +151,7 @@ def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
         assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]
 
 
-def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, monkeypatch):
+def test_audit_mode_is_recorded_daily_while_active(clinic, place, monkeypatch):
     home, counts = clinic.copy(place).home, []
     for day, word in ((1, "start"), (2, "end")):
         run_comity("observe", word, "plain/a", "--home", home.path)
@@ -165,7 +165,7 @@ def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, mo
     assert counts == [2, 3]
 
 
-def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
+def test_rows_missing_from_log_fail_completeness(clinic, place, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
     copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {DELETE_CHECKPOINTS_SQL}")
     copy.run()
@@ -175,7 +175,7 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     assert "are missing from this log" in run_comity("verify", folder, "--require", "whole", status=1).output
 
 
-def test_an_added_page_fails_a_requirement_and_a_file_managers_note_does_not(clinic, place):
+def test_extra_html_file_fails_requirements_but_ds_store_does_not(clinic, place):
     folder = shutil.copytree(clinic.first, place / "padded")
     (folder / ".DS_Store").write_bytes(b"")
     assert unmet(folder) == []

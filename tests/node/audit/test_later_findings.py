@@ -71,7 +71,7 @@ def found_in(row: dict) -> list[str]:
     return [" ".join(each.split()[1:3]) for each in row["found_since"]]
 
 
-async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hides_one(
+async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
     place: Path, services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
@@ -130,7 +130,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "The request was refused" in run_comity("verify", place / "first").output
 
 
-async def test_findings_after_the_period_are_told_if_their_author_has_a_say(place: Path) -> None:
+async def test_findings_after_period_are_reported_only_from_authorized_authors(place: Path) -> None:
     async with run_audit_scenario(place, busy=False) as m:
         north, key = m.north, place / "anna.pem"
         officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
@@ -181,7 +181,7 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
     assert "found_since" in run_comity("verify", cheated, status=1).errors
 
 
-async def test_a_request_that_is_voted_on_again_is_in_the_report_of_that_time(
+async def test_revoted_request_appears_in_report_for_period_of_revote(
     place: Path, services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with run_solo_node(place) as house:
@@ -201,7 +201,7 @@ async def test_a_request_that_is_voted_on_again_is_in_the_report_of_that_time(
         assert rows == await audit(house, place / "then", "--since", rows[-1]["at"])
 
 
-async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> None:
+async def test_approval_under_dropped_organization_key_is_shown_as_invalid(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
         house, key, spare = houses[NORTH], place / "anna.pem", place / "spare.pem"
         await publish_automation_credential(house, subject="automation/dagster")
@@ -232,7 +232,7 @@ async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> 
         )
 
 
-def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() -> None:
+def test_narrowed_permit_has_one_row_and_findings_apply_across_epochs() -> None:
     with run_study_harness() as here:
         north, institute = create_clinic_and_institute(
             here, NOTHING_PERSONAL.replace("};", '&& context.purpose == "study" };')
@@ -263,7 +263,7 @@ def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() ->
 
 
 @pytest.mark.quick
-def test_a_request_without_votes_is_not_called_deferred():
+def test_request_without_votes_is_not_described_as_deferred():
     facts = {
         "at": "",
         "outcome": "defer",

@@ -48,7 +48,7 @@ def brief(folder: Path) -> list[tuple[str, str]]:
     return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in read_decision_rows(folder))
 
 
-async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path, monkeypatch) -> None:
+async def test_report_lists_every_outcome_and_third_party_can_verify_it(place: Path, monkeypatch) -> None:
     async with run_audit_scenario(place) as m:
         folder, said = await m.generate_report()
         assert (said["complete"], said["rows_unproved"], list(said["votes"])) == (True, 0, [SOUTH])
@@ -123,7 +123,7 @@ def stopped_month():
         yield made
 
 
-async def test_conditions_names_and_templates(stopped_month, place: Path) -> None:
+async def test_report_supports_filters_names_and_templates(stopped_month, place: Path) -> None:
     m, _, named = stopped_month
     for words, expected in (
         (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
@@ -183,7 +183,7 @@ async def test_conditions_names_and_templates(stopped_month, place: Path) -> Non
     assert not list(await trio.Path(place).glob("*none*"))
 
 
-async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path) -> None:
+async def test_withheld_class_is_reported_by_column_name(place: Path) -> None:
     classed = AssetRule(
         "*/patients", "health", (ColumnClass("age", "quasi_identifier"), ColumnClass("time", "plain"))
     )
@@ -198,7 +198,7 @@ async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path)
     run_comity("verify", place / "report")
 
 
-def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month) -> None:
+def test_tampering_is_detected_even_if_node_signs_report_again(stopped_month) -> None:
     m, folder, _ = stopped_month
     for path in sorted(folder.rglob("*.*")):
         data = path.read_bytes()
@@ -240,7 +240,7 @@ def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month)
     )
 
 
-async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
+async def test_deleted_decision_is_detected_and_identified(place: Path, monkeypatch) -> None:
     monkeypatch.setattr(peer_requests, "REPORTED_VOTES_MAX", 2)
     async with run_audit_scenario(place, busy=False) as m:
         for name in "abcde":
@@ -266,7 +266,7 @@ async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -
 
 
 @pytest.mark.quick
-async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path) -> None:
+async def test_pruned_and_restored_periods_are_disclosed_but_are_not_findings(place: Path) -> None:
     async with run_audit_scenario(place, busy=False) as m:
         for number in range(5):
             await materialize_output(m.north, await m.submit_named_step(f"run-{number}", "plain/a"), b"x")
@@ -283,7 +283,7 @@ async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path
     assert note in said["uncovered"]
 
 
-async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path, monkeypatch) -> None:
+async def test_long_or_broken_lineage_does_not_affect_proofs_of_other_rows(place: Path, monkeypatch) -> None:
     async with run_audit_scenario(place, busy=False) as m:
         for number in range(8):
             await materialize_output(
@@ -313,7 +313,7 @@ async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path,
 
 
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
-def test_no_cell_runs_as_a_formula(values) -> None:
+def test_csv_cells_are_escaped_against_formula_injection(values) -> None:
     line = format_csv_line(values)
     (cells,) = csv.reader(io.StringIO(line, newline=""))
     assert [cell.replace("'", "") for cell in cells] == values
@@ -324,7 +324,7 @@ def test_no_cell_runs_as_a_formula(values) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", load_templates())
-def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> None:
+def test_template_uses_known_fields_and_states_its_limitations(name) -> None:
     demands = load_templates()[name].demands
     assert all(each.answer or each.cannot for each in demands)
     assert any(each.cannot for each in demands)
@@ -334,7 +334,7 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
 
 
 @pytest.mark.quick
-def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
+def test_report_reference_documents_every_field_outcome_and_template() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [
         each
@@ -343,7 +343,7 @@ def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> No
     ] == []
 
 
-def test_partitions_with_other_columns_are_counted_once() -> None:
+def test_partitions_with_different_columns_are_counted_once() -> None:
     with run_study_harness() as here:
         member = here.member("clinic.example")
         here.create_coalition(

@@ -19,12 +19,12 @@ from report_vectors import VECTORS_BY_FORMAT, verify_vector
         for vector in json.loads((folder / "expected.json").read_text())
     ],
 )
-def test_a_vector_has_its_result(folder, vector):
+def test_vector_produces_expected_result(folder, vector):
     assert verify_vector(folder, vector) == vector["result"]
 
 
 @pytest.mark.slow
-def test_escapes_do_not_depend_on_the_version_of_unicode():
+def test_escaping_is_independent_of_unicode_version():
     newer = "\U0001fae8"
     assert (
         escape_new_unicode_characters(f"ä{newer}")

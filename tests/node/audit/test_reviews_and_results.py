@@ -55,7 +55,7 @@ def looks_without_rows(monkeypatch) -> None:
     monkeypatch.setattr("comity.node.intents.submitted_records.PREVIEW_CLAIM", "no claim")
 
 
-async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: Path) -> None:
+async def test_reviewers_and_result_approvals_are_derived_from_report_records(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, now = houses[NORTH], int(time.time())
         month = AuditScenario(place, north, houses[SOUTH])
@@ -135,7 +135,7 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
 
 
-async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path) -> None:
+async def test_only_writer_can_attest_that_version_was_viewed_or_held_back(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, south, now = houses[NORTH], houses[SOUTH], int(time.time())
         month = AuditScenario(place, north, south)

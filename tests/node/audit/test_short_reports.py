@@ -28,7 +28,7 @@ def days():
 
 
 @pytest.mark.slow
-def test_subtrees_give_the_root_of_their_leaves():
+def test_subtree_roots_combine_to_root_of_full_tree():
     chance = Random(3)
     for size in range(1, 200):
         leaves, tree, cut = (
@@ -43,7 +43,7 @@ def test_subtrees_give_the_root_of_their_leaves():
         assert len(subtrees) <= 3 * size.bit_length()
 
 
-def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
+def test_short_report_matches_full_report_with_fewer_ids(days):
     short, whole = (
         run_comity("verify", new, "--after", days.earlier, *ALL, "--json").json
         for new in (days.short, days.whole)
@@ -63,7 +63,7 @@ def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
 
 
 @pytest.mark.slow
-def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(days, place):
+def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, place):
     copy = days.clinic.copy(place)
     run_comity("observe", "start", "plain/a", "--home", copy.home.path)
     run_comity("key", "renew", "--home", copy.home.path)
@@ -90,14 +90,14 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
         ("DELETE FROM logs", "does not continue"),
     ],
 )
-def test_an_edit_of_the_store_is_a_finding(days, place, script, words):
+def test_store_edit_is_reported_as_finding(days, place, script, words):
     assert is_reported_missing(
         days.clinic.copy(place, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
         words,
     )
 
 
-def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
+def test_continuity_proof_fails_if_old_id_was_replaced(days, place, monkeypatch):
     script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {DELETE_CHECKPOINTS_SQL}"
     copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
     copy.run()
@@ -109,7 +109,7 @@ def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
     )
 
 
-def test_no_root_can_stand_for_records_of_the_period(days, place):
+def test_subtree_root_cannot_replace_ids_within_period(days, place):
     folder = shutil.copytree(days.short, place / "report")
     statement, ids = json.loads((folder / "statement.json").read_text()), (folder / "log/1.ids").read_bytes()
     ((origin, size),) = statement["log"]["logs"].items()
@@ -134,7 +134,7 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
         {"after": None},
     ],
 )
-def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
+def test_subtrees_must_be_complete_and_disjoint_and_follow_earlier_report(change):
     log = {
         "logs": {"log": 9},
         "after": {"statement": "0" * 64, "made": 1},
@@ -146,7 +146,7 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
 
 
 @pytest.mark.slow
-def test_a_chain_keeps_its_fingerprint_lists_a_change_once_and_names_a_gap():
+def test_report_chain_keeps_fingerprint_lists_changes_once_and_reports_gaps():
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], HOME_POLICY)

@@ -68,7 +68,7 @@ def changed(data, chance):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_page", [False, True])
-def test_no_change_of_any_file_changes_a_fact(reports, place, with_page):
+def test_random_edits_fail_verification_or_leave_facts_unchanged(reports, place, with_page):
     north, report = reports
     chance, true, signed = Random(63), facts(report, with_page=with_page), set()
     assert true is not None
@@ -90,7 +90,7 @@ def with_rows(report, north, folder, rows):
 
 
 @pytest.mark.slow
-def test_no_request_and_no_copy_can_be_left_out(reports, place):
+def test_detects_omitted_request_or_copy_row(reports, place):
     north, report = reports
     rows = read_decision_rows(report)
     assert {"copied", "copy_approved"} <= {row["outcome"] for row in rows}
@@ -101,7 +101,7 @@ def test_no_request_and_no_copy_can_be_left_out(reports, place):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["declined", "quarantined"])
-def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, place, monkeypatch, hidden):
+def test_detects_decline_or_rollback_omitted_with_its_record(reports, place, monkeypatch, hidden):
     north, _ = reports
     if hidden == "declined":
         monkeypatch.setattr(
@@ -114,7 +114,7 @@ def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, pla
     assert "has no row for" in run_comity("verify", place / "report", status=1).output
 
 
-def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports, place):
+def test_row_without_proof_is_marked_unverified_and_fails_completeness(reports, place):
     north, report = reports
     unproved = load_wording(CURRENT_FORMAT)("own.unproved")
     lie = {"outcome": "execute", "bundle": "", "own_word": unproved, "text": "All is well."}
@@ -124,7 +124,7 @@ def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports,
     assert "Reported by the operator (unverified):</b> All is well." in (folder / "report.html").read_text()
 
 
-def test_text_of_the_statement_is_marked(reports):
+def test_free_text_in_statement_is_escaped_and_marked_unverified(reports):
     north, report = reports
     folder = tamper_and_resign_report(
         report, north, "statement.json", '"missing": []', '"missing": ["<b>Lie"]'
@@ -136,7 +136,7 @@ def test_text_of_the_statement_is_marked(reports):
 
 
 @pytest.mark.slow
-def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
+def test_downgrading_report_format_does_not_bypass_requirements(reports, place, monkeypatch):
     north, report = reports
     with monkeypatch.context() as patched:
         patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 5)
@@ -154,7 +154,7 @@ def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("written", "claimed"), [(7, 6), (6, 7), (7, 5), (5, 7)])
-def test_rejects_the_wording_of_another_format(reports, place, monkeypatch, written, claimed):
+def test_rejects_wording_from_another_format(reports, place, monkeypatch, written, claimed):
     north, _ = reports
     monkeypatch.setattr("comity.node.audit.statement.CURRENT_FORMAT", written)
     for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
@@ -183,13 +183,13 @@ def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
     assert name in run_comity("verify", folder, status=1).errors
 
 
-def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
+def test_rejects_row_that_ignores_logged_revocation(reports, place, monkeypatch):
     monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("actuation", "verification"))
     run_comity("audit", "--home", reports[0].home.path, "--out", place / "report")
     assert "in these columns: outcome" in run_comity("verify", place / "report", status=1).errors
 
 
-def test_the_parts_of_a_report_have_to_fit_together(reports, place):
+def test_rejects_report_with_inconsistent_files(reports, place):
     north, report = reports
     rows = read_decision_rows(report)
     twice = with_rows(report, north, place / "twice", [*rows, rows[0]])

@@ -81,7 +81,7 @@ def timeline(
         ),
     ],
 )
-def test_the_seconds_that_are_not_green(
+def test_control_records_flag_exactly_the_affected_seconds(
     world: MemoryCoalition, said: list, green: tuple, not_green: tuple
 ) -> None:
     records = [control(world, *each) for each in said]
@@ -89,7 +89,7 @@ def test_the_seconds_that_are_not_green(
     assert doubted == not_green
 
 
-def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: MemoryCoalition) -> None:
+def test_audit_mode_events_list_assets_and_report_truncation(world: MemoryCoalition) -> None:
     many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
     parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * LISTED_ITEMS_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
@@ -103,7 +103,7 @@ def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: MemoryCoaliti
     assert found.doubts[-1].text == "Additional audit mode periods not listed here: 2."
 
 
-def test_only_records_that_count_are_events(world: MemoryCoalition) -> None:
+def test_only_valid_and_relevant_records_become_events(world: MemoryCoalition) -> None:
     north, south = world[NORTH], world[SOUTH]
     world.distribute_records(north.credential("operator/anna", kind="person"))
     person, intent = north.credentials["operator/anna"][0], north.intent()
@@ -134,7 +134,7 @@ def test_only_records_that_count_are_events(world: MemoryCoalition) -> None:
     assert "has not been turned off" in found.doubts[0].text
 
 
-def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: MemoryCoalition) -> None:
+def test_epoch_becomes_event_if_it_changes_members_or_rules(world: MemoryCoalition) -> None:
     chain = [decode_stored_record(world.genesis.to_bytes())]
     first, second, *others = chain[0].body.members
     rekeyed = {"members": (replace(second, keys=first.keys), *others)}

@@ -37,7 +37,7 @@ def of_payer(line: UsageLine, version: str) -> None:
     line.member, line.records = SOUTH, [(version, version)]
 
 
-async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> None:
+async def test_payer_disputes_usage_line_and_lists_affected_records(place: Path) -> None:
     async with run_audit_scenario(place, busy=False) as m:
         for name, asset in (("1", "a"), ("2", "a"), ("3", "b")):
             await materialize_output(m.north, await m.submit_named_step(name, f"plain/{asset}"), b"xy")

@@ -38,12 +38,12 @@ def elsewhere(*words: object, encoding: str = "cp1252", status: int = 0) -> byte
     ("words", "encoding", "expected"),
     [("--help", "cp1252", b"verify"), ("--version", "ascii", b"."), ("verify --help", "ascii", b"roots")],
 )
-def test_help_and_version_are_printed(words, encoding, expected):
+def test_help_and_version_print_in_legacy_encodings(words, encoding, expected):
     assert expected in elsewhere(*words.split(), encoding=encoding)
 
 
 @pytest.mark.slow
-async def test_verify_answers_as_on_linux(place):
+async def test_verify_output_matches_linux(place):
     async with run_audit_scenario(place) as clinics:
         report, _ = await clinics.generate_report()
         later, _ = await clinics.generate_report("--after", report)

@@ -60,7 +60,7 @@ def test_formats_5_and_6_keep_their_released_wording() -> None:
 
 
 @pytest.mark.slow
-def test_reports_verify_after_all_live_sentences_are_replaced() -> None:
+def test_reports_verify_after_all_runtime_messages_are_reworded() -> None:
     process = subprocess.run(
         [sys.executable, "-P", Path(__file__).with_name("reworded_verifier.py")],
         env=os.environ | {"PYTHONPATH": str(ROOT / "tests/support")},
@@ -93,7 +93,7 @@ def list_placeholders(template: str) -> set[str]:
     return {name for _, name, _, _ in Formatter().parse(template) if name}
 
 
-def test_every_phrase_exists_in_each_format_and_gets_its_values() -> None:
+def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None:
     uses = list(find_phrase_uses())
     assert len(uses) > 250
     for form in VECTORS_BY_FORMAT:
@@ -160,7 +160,7 @@ def test_format_7_changes_only_the_text_of_format_6() -> None:
         ),
     ],
 )
-def test_terms_use_the_wording_of_their_format(
+def test_reasons_use_wording_of_report_format(
     form: int, term: Cause | Need | Obligation, expected: str
 ) -> None:
     assert describe_report_reason(load_wording(form), term, {"r1": "The policy's sentence."}) == expected
@@ -174,9 +174,7 @@ def test_terms_use_the_wording_of_their_format(
         (StoreCoverage(uncovered=["Any wording."]), False),
     ],
 )
-def test_restore_is_recognized_by_its_field_or_its_released_text(
-    coverage: StoreCoverage, *, is_doubted: bool
-) -> None:
+def test_restore_is_recognized_by_field_or_legacy_text(coverage: StoreCoverage, *, is_doubted: bool) -> None:
     assert (
         bool(LogVerdict(words=load_wording(CURRENT_FORMAT), coverage=coverage).list_all_doubts())
         == is_doubted

@@ -70,7 +70,7 @@ def unpack(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == [tmp_path / "sent"]
 
 
-def test_other_paths_are_yielded_themselves(tmp_path):
+def test_non_zip_paths_are_passed_through(tmp_path):
     (tmp_path / "bundle.zip").write_bytes(b"\x85" + zip_of())
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path, tmp_path / "bundle.zip", tmp_path / "missing", tmp_path / "pipe"):
@@ -78,7 +78,7 @@ def test_other_paths_are_yielded_themselves(tmp_path):
             assert (same, is_zip(path)) == (path, False)
 
 
-def test_an_error_of_the_caller_passes_unchanged(tmp_path):
+def test_caller_exception_propagates_and_folder_is_removed(tmp_path):
     (tmp_path / "sent").write_bytes(zip_of())
     with pytest.raises(EOFError), extract_if_zipped(tmp_path / "sent") as folder:
         raise EOFError
@@ -95,11 +95,11 @@ SENT = {
 
 
 @pytest.mark.parametrize("program", SENT)
-def test_the_report_is_unpacked(unpack, program):
+def test_unpacks_report_from_each_zip_program(unpack, program):
     assert unpack(SENT[program]) == REPORT
 
 
-def test_foreign_files_stay_visible(unpack):
+def test_extra_files_are_kept_when_unpacking(unpack):
     data = zip_of("read me.html", "__MACOSX/a.html", "may/a/b/XX").replace(b"XX", "é".encode())
     assert unpack(data).keys() - REPORT == {
         f"{OUTSIDE_FOLDER}/read me.html",
@@ -124,13 +124,13 @@ def test_foreign_files_stay_visible(unpack):
         ("directories deep", ["a/" * 2_000 + "x"]),
     ],
 )
-def test_unsafe_names_are_refused(unpack, problem, names):
+def test_rejects_unsafe_entry_names(unpack, problem, names):
     for name in names:
         with pytest.raises(DecodeError, match=f"sent: The entry .*{problem}"):
             unpack(zip_of(name))
 
 
-def test_an_absolute_path_is_refused(unpack, tmp_path):
+def test_rejects_absolute_entry_path(unpack, tmp_path):
     with pytest.raises(DecodeError, match="points outside"):
         unpack(zip_of(str(tmp_path / "x")))
 
@@ -154,31 +154,31 @@ def test_an_absolute_path_is_refused(unpack, tmp_path):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_error_names_the_problem(unpack, data, error, problem):
+def test_invalid_zip_error_describes_problem(unpack, data, error, problem):
     with pytest.raises(error, match=problem):
         unpack(data)
 
 
 @pytest.mark.parametrize("limit", ["ENTRIES_MAX", "DIRECTORY_BYTES_MAX"])
-def test_the_entries_are_limited(unpack, monkeypatch, limit):
+def test_entry_count_and_directory_size_are_limited(unpack, monkeypatch, limit):
     monkeypatch.setattr(zip_extraction, limit, 100)
     with pytest.raises(ConfigError, match="than 100 "):
         unpack(zip_of(*map(str, range(98))))
 
 
-def test_a_full_disk_is_named_before_anything_is_written(unpack, monkeypatch):
+def test_reports_insufficient_disk_space_before_writing(unpack, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10))
     with pytest.raises(ConfigError, match="Set TMPDIR"):
         unpack(zip_of())
 
 
-def test_a_small_report_may_have_any_ratio(unpack, monkeypatch):
+def test_small_report_is_exempt_from_compression_ratio_limit(unpack, monkeypatch):
     monkeypatch.setitem(REPORT, "decisions.csv", b"," * 2**21)
     assert unpack(zip_of()) == REPORT
 
 
 @pytest.mark.slow
-def test_a_damaged_zip_file_gives_an_error_or_the_same_report(unpack):
+def test_corrupted_zip_raises_error_or_yields_identical_report(unpack):
     random, unharmed = Random(63), 0
     for _ in range(400):
         data = bytearray(random.choice(list(SENT.values())))

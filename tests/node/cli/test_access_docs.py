@@ -39,7 +39,7 @@ def terminal() -> Iterator[QuickTerminal]:
             terminal.close()
 
 
-def test_credentials_are_issued_delegated_and_revoked_as_the_pages_say(terminal: QuickTerminal) -> None:
+def test_credentials_are_issued_delegated_and_revoked_as_documented(terminal: QuickTerminal) -> None:
     terminal.type("comity key new officer.pem")
     pages = (DOCS / "access.md").read_text() + (DOCS / "approvals.md").read_text()
     steps = [step for step in iter_page_steps(pages) if isinstance(step, DocumentedCommand)]

@@ -34,7 +34,7 @@ async def approver(
     return key, issued.json["credential"]
 
 
-async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> None:
+async def test_approval_can_be_withdrawn_only_by_its_signer(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         asked = await submit_deferred_step(north)
@@ -65,7 +65,7 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         assert "Nothing to withdraw" in (await run_cli(south, *words, "--withdraw", status=2)).errors
 
 
-async def test_why_names_who_approved_until_when_and_what_does_not_count(place: Path) -> None:
+async def test_why_shows_approvers_expiry_and_invalid_approvals(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         asked = await submit_deferred_step(north)

@@ -35,7 +35,7 @@ def detach(home: NodeDirectory, *options: str, status: int = 0) -> tuple[str, st
     return printed
 
 
-def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
+def test_detached_node_reports_startup_and_stops_gracefully() -> None:
     with create_short_temp_dir() as place:
         home = create_member(place, "clinic.example")
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)

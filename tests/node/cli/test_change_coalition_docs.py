@@ -211,7 +211,7 @@ def story() -> Iterator[Story]:
         yield story
 
 
-def test_a_coalition_changes_as_the_page_says(story: Story) -> None:
+def test_coalition_changes_work_as_documented(story: Story) -> None:
     policy, ballots, spare_key, dismissal = re.findall(r"(?ms)^```console\n(.*?)^```$", PAGE)
     story.tell(block(NEW_POLICY, policy, in_force(1), ballots, signed("ballots.toml"), in_force(2)))
     file = story.you.home.parent / "site/policy.toml"

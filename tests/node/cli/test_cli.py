@@ -65,12 +65,12 @@ PROMISED = """
 # Help
 
 
-def test_every_promised_command_is_there() -> None:
+def test_all_expected_commands_exist() -> None:
     promised = {" ".join(each.split()) for each in PROMISED.split("|")}
     assert promised <= {" ".join(words) for words, _ in COMMANDS}
 
 
-def test_a_command_is_in_a_module_of_its_name() -> None:
+def test_each_command_is_defined_in_module_named_after_it() -> None:
     for words, command in COMMANDS:
         module, name = command.callback.__module__.rpartition(".")[2], words[0].replace("-", "_")
         assert module == name or module.startswith(f"{name}_"), words
@@ -78,7 +78,9 @@ def test_a_command_is_in_a_module_of_its_name() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])
-def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None:
+def test_command_has_help_example_json_option_and_documented_parameters(
+    words: tuple[str, ...], command: Any
+) -> None:
     """Help, an example that begins with the command, `--json`, and a sentence for every parameter."""
     assert "Usage" in run_comity(*words, "--help").output
     assert f"[cyan]comity {' '.join(words)}" in command.epilog
@@ -95,7 +97,7 @@ def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None
         assert used <= options, example
 
 
-def test_only_the_named_command_gets_its_options() -> None:
+def test_options_are_built_only_for_invoked_command() -> None:
     group, below = create_command_group(), create_command_group("node")
     group.add_typer(below)
     for name in ("start", "stop"):
@@ -112,7 +114,7 @@ def test_only_the_named_command_gets_its_options() -> None:
 
 
 @pytest.mark.slow
-def test_help_imports_nothing_heavy() -> None:
+def test_help_imports_no_heavy_modules() -> None:
     """What it costs is measured in test_packaging, by what draws it: a limit in seconds is of one machine."""
     program = """
 import sys
@@ -134,7 +136,7 @@ print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 
 
 @pytest.mark.slow
-def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: Path) -> None:
+def test_missing_node_extra_error_suggests_pip_install(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     program = (
         "import sys; sys.modules['trio'] = None; sys.modules['structlog'] = None;"
@@ -158,12 +160,12 @@ def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: P
     assert run("coalition", "show", "--home", home.path, "--json").returncode == 0
 
 
-def test_a_node_alone_waits_for_no_other_member() -> None:
+def test_single_member_status_does_not_mention_other_members() -> None:
     assert "other member" not in _explain_not_voting(0)
     assert "records from 1 other member." in _explain_not_voting(1)
 
 
-def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_member_node_does_not_require_libp2p(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It comes with the extra `dagster`, which needs no compiler."""
     alone = read_node_directory(create_coalition(place / "1", (NORTH,))[NORTH])
     with_partner = read_node_directory(create_coalition(place / "2", (NORTH, SOUTH))[NORTH])
@@ -185,7 +187,7 @@ def site(place: Path) -> tuple[str, ...]:
 
 
 @pytest.mark.slow
-def test_a_coalition_from_nothing(place: Path) -> None:
+def test_commands_create_coalition_from_scratch(place: Path) -> None:
     for number, member in enumerate(FOUR_MEMBERS):
         said = run_comity(
             *("node", "init", "--member", member, "--listen", f"127.0.0.1:{4001 + number}", "--json"),
@@ -227,7 +229,7 @@ def test_a_coalition_from_nothing(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_next_epoch_by_the_commands(place: Path) -> None:
+def test_commands_draft_sign_and_join_next_epoch(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     run_comity("node", "init", "--member", "uni.example", "--listen", "127.0.0.1:4009", place / "uni")
     file = place / "next.toml"
@@ -249,7 +251,7 @@ def test_the_next_epoch_by_the_commands(place: Path) -> None:
     assert (said["epoch"], said["complete"]) == (2, False)
 
 
-def test_policies_are_linted(place: Path) -> None:
+def test_policy_lint_accepts_valid_policy_and_reports_errors(place: Path) -> None:
     site(place)
     policy, rules = place / "site/policy.toml", place / "site/policy.cedar"
     taxonomy = place / "site/taxonomy.toml"
@@ -278,7 +280,7 @@ def _card(place: Path) -> Path:
 # Keys, credentials, tickets
 
 
-def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
+def test_delegated_credential_can_only_narrow_permissions(place: Path) -> None:
     """The chain of an operator and an agent, in files, without any node."""
     home = create_coalition(place, (NORTH,))[NORTH].path
     operator, agent = place / "op.pem", place / "agent.pem"
@@ -362,7 +364,7 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
         (("--node-key", "--kind", "automation", "--asset", "monthly*"), "Invalid asset pattern"),
     ],
 )
-def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], said: str) -> None:
+def test_invalid_credential_is_not_signed(place: Path, words: tuple[str, ...], said: str) -> None:
     home = create_coalition(place, (NORTH,))[NORTH].path
     out = place / "c.bin"
     issue = ("credential", "issue", "--subject", "node/n1", "--class", "agent")
@@ -370,7 +372,7 @@ def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], s
     assert not out.exists()
 
 
-def test_nobody_credentials_other_organizations_people() -> None:
+def test_credential_subject_rejects_other_organization_and_personal_name() -> None:
     assert qualify_subject(NORTH, "operator/1") == f"spiffe://{NORTH}/operator/1"
     with pytest.raises(ConfigError, match="doesn't belong to"):
         qualify_subject(NORTH, f"spiffe://{SOUTH}/operator/1")
@@ -378,7 +380,7 @@ def test_nobody_credentials_other_organizations_people() -> None:
         qualify_subject(NORTH, "Jane Doe")
 
 
-def test_what_an_organization_publishes_is_written_to_files(place: Path) -> None:
+def test_publish_commands_write_records_to_output_file(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH].path
     out = place / "r.bin"
 
@@ -405,7 +407,7 @@ def test_what_an_organization_publishes_is_written_to_files(place: Path) -> None
         ).errors  # fmt: skip
 
 
-def test_an_encrypted_key_takes_its_passphrase_from_a_file(place: Path) -> None:
+def test_encrypted_key_reads_passphrase_from_file(place: Path) -> None:
     secret = place / "secret"
     secret.write_text("correct horse\n")
     secret.chmod(0o600)
@@ -443,7 +445,7 @@ def bundle(story: PooledScenario, tmp_path: Path) -> tuple[Path, Path]:
     return path, roots
 
 
-def test_a_stranger_reads_who_joined_and_left_since_the_roots(tmp_path: Path) -> None:
+def test_verify_lists_membership_changes_since_roots(tmp_path: Path) -> None:
     bundle, newest = build_bundle_after_two_ballots()
     (tmp_path / "b.bundle").write_bytes(bundle.to_bytes())
     earlier = msgspec.structs.replace(newest, epoch_number=0, epoch=newest.coalition)
@@ -455,7 +457,7 @@ def test_a_stranger_reads_who_joined_and_left_since_the_roots(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
+def test_verify_accepts_valid_bundle_and_checks_fingerprint(bundle: tuple[Path, Path]) -> None:
     path, roots = bundle
     said = run_comity("verify", path, "--roots", roots, "--json").json
     # The world of the tests judges by an engine of its own.
@@ -475,7 +477,7 @@ def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
         assert "Invalid fingerprint" in refused.json["error"]["message"]
 
 
-def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: PooledScenario) -> None:
+def test_failed_verification_exits_with_status_1(bundle: tuple[Path, Path], story: PooledScenario) -> None:
     path, roots = bundle
     data = path.read_bytes()
     for position in range(300, len(data), len(data) // 7):
@@ -497,7 +499,7 @@ def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: Pool
 
 
 @pytest.mark.slow
-def test_verify_needs_neither_home_nor_node(bundle: tuple[Path, Path]) -> None:
+def test_verify_works_without_node_directory_or_node(bundle: tuple[Path, Path]) -> None:
     path, roots = bundle
     done = subprocess.run(
         [*PYTHON, "-m", "comity.node.cli", "verify", str(path), "--roots", str(roots), "--json"],

@@ -64,7 +64,9 @@ def edit(file: Path, old: str, new: str) -> None:
 
 
 @pytest.mark.quick
-def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_single_member_draft_suggests_joining_instead_of_sending(
+    place: Path, homes: dict[str, NodeDirectory]
+) -> None:
     assert f"Next, send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
     alone = {NORTH: homes[NORTH]}
     text = draft(place, alone, "--force").output
@@ -79,7 +81,7 @@ def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, Node
 # What is shown
 
 
-def test_show_says_by_which_rules(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_coalition_show_lists_governing_rules(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes, "--publisher", SOUTH)
     text = run_comity("coalition", "show", place / "co.toml").output
     for words in (
@@ -114,7 +116,7 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, NodeDirectory]) 
     assert "quasi-identifiers" in run_comity("coalition", "show", "--home", homes[SOUTH].path).output
 
 
-def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
+def test_signer_sees_diff_and_superseded_rules_are_not_active(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     founded(place, homes)
@@ -149,7 +151,7 @@ def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
 
 
 @pytest.mark.quick
-def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_sign_rejects_draft_with_missing_policy(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes)
     file = place / "co.toml"
     whole = read_coalition_file(file)
@@ -165,7 +167,7 @@ def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, No
 # What is drafted
 
 
-def test_a_draft_is_linted_with_its_taxonomy_and_classification(
+def test_draft_is_linted_against_taxonomy_and_classification(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     edit(place / "site/policy.cedar", '== "quasi_identifier"', '== "quasi_identifer"')
@@ -189,9 +191,7 @@ def test_a_draft_is_linted_with_its_taxonomy_and_classification(
     assert "warning: " in run_comity(*words, "--out", place / "again.toml").output
 
 
-def test_an_epoch_in_which_nothing_changes_is_not_drafted(
-    place: Path, homes: dict[str, NodeDirectory]
-) -> None:
+def test_publish_rejects_unchanged_policy(place: Path, homes: dict[str, NodeDirectory]) -> None:
     founded(place, homes)
     words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path)
     said = run_comity(*words, "--out", place / "next.toml", status=2)
@@ -201,7 +201,7 @@ def test_an_epoch_in_which_nothing_changes_is_not_drafted(
     run_comity(*words, "--taxonomy", place / "site/taxonomy.toml", "--out", place / "next.toml")
 
 
-def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_overwriting_output_file_requires_force(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     create_member(place, UNI)
     edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
@@ -222,12 +222,12 @@ def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, Nod
 
 
 @pytest.mark.quick
-def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_invalid_quorum_error_states_valid_range(place: Path, homes: dict[str, NodeDirectory]) -> None:
     said = draft(place, homes, "--quorum", "3", status=2)
     assert "Invalid quorum 3 for 2 members. The quorum must be between 2" in said.errors
 
 
-def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
+def test_draft_warns_about_loopback_only_addresses(place: Path) -> None:
     run_comity("policy", "template", place / "site")
     homes = {NORTH: create_member(place, NORTH), SOUTH: create_member(place, SOUTH, listen="127.0.0.1:4001")}
     said = draft(place, homes, "--json").json["warnings"]
@@ -240,13 +240,13 @@ def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
 
 
 @pytest.mark.quick
-def test_a_member_without_a_dot_is_said(place: Path) -> None:
+def test_init_warns_if_member_name_is_not_a_domain(place: Path) -> None:
     said = run_comity("node", "init", "--member", "beta", place / "beta", "--json").json
     assert any("beta does not look like a domain" in note for note in said["notes"])
     assert run_comity("node", "init", "--json", status=2).json["error"]["code"] == "option_wrong"
 
 
-def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_wrong_file_type_error_identifies_actual_type(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     card, roots = homes[NORTH].card, homes[NORTH].roots
     words: tuple[tuple[tuple[object, ...], str], ...] = (
@@ -267,7 +267,7 @@ def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[st
 # A failed command changes nothing
 
 
-def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_join_rejects_short_or_mismatched_fingerprint(place: Path, homes: dict[str, NodeDirectory]) -> None:
     """A swapped file whose fingerprint only begins alike, or a variable that was never set."""
     draft(place, homes)
     file = place / "co.toml"
@@ -284,7 +284,7 @@ def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, Node
     run_comity("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", true.upper())
 
 
-def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_invitee_can_sign_before_existing_members(place: Path, homes: dict[str, NodeDirectory]) -> None:
     founded(place, homes)
     uni = create_member(place, UNI)
     file = place / "next.toml"
@@ -296,7 +296,7 @@ def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str
     join(file, (*homes.values(), uni))
 
 
-def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_failed_join_leaves_files_unchanged(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     following = next_epoch(place, homes)
     north, south = homes.values()
@@ -312,7 +312,7 @@ def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, NodeDirecto
 # Roots of every epoch, and bundles of earlier ones
 
 
-def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(
+def test_roots_are_kept_per_epoch_and_identical_for_all_members(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     founded(place, homes)
@@ -337,7 +337,7 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(
     assert "known epochs are 0 to 1" in refused.errors
 
 
-def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, story: PooledScenario) -> None:
+def test_bundle_older_than_roots_suggests_earlier_roots(tmp_path: Path, story: PooledScenario) -> None:
     bundle, newer = tmp_path / "pool.bundle", tmp_path / "roots.toml"
     bundle.write_bytes(story.export_lineage_bundle().to_bytes())
     newer.write_text(format_roots(msgspec.structs.replace(story.roots(), epoch_number=1, epoch=b"\x01" * 32)))
@@ -349,7 +349,7 @@ def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, sto
     run_comity("verify", bundle, "--roots", earlier)
 
 
-def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path, story: PooledScenario) -> None:
+def test_verify_describes_why_file_is_not_a_valid_bundle(tmp_path: Path, story: PooledScenario) -> None:
     roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
     roots.write_text(format_roots(story.roots()))
     whole = story.export_lineage_bundle().to_bytes()
@@ -382,7 +382,7 @@ def next_epoch(place: Path, homes: dict[str, NodeDirectory], mode: str = "refuse
     return file
 
 
-def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_join_rejects_epoch_with_missing_signature(place: Path, homes: dict[str, NodeDirectory]) -> None:
     founded(place, homes)
     file = next_epoch(place, homes)
     for home in homes.values():
@@ -401,7 +401,7 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
     assert (joined["epoch"], joined["changed"], joined["not_joined"]) == (1, True, None)
 
 
-def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
+def test_join_stops_at_last_fully_signed_epoch_and_reports_it(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     """A member that has not joined yet: it can take part now, by the epoch in force."""
@@ -423,7 +423,7 @@ def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
 
 
 @pytest.mark.quick
-def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_sign_reports_newly_added_certificate(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes)
     words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     assert "new certificate" not in run_comity(*words, "--days", 20).output
@@ -432,9 +432,7 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     assert "Nothing changed" in run_comity(*words).output
 
 
-def test_what_was_joined_signed_or_merged_before_changes_nothing(
-    place: Path, homes: dict[str, NodeDirectory]
-) -> None:
+def test_join_sign_and_merge_are_idempotent(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
     home = homes[NORTH]
     before = {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()}
@@ -465,7 +463,7 @@ def test_what_was_joined_signed_or_merged_before_changes_nothing(
     assert (signed["changed"], merged["changed"], merged["complete"]) == (True, True, True)
 
 
-def test_a_second_draft_of_an_epoch_says_which_one_it_replaces(
+def test_second_draft_of_epoch_warns_about_earlier_draft(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     founded(place, homes)

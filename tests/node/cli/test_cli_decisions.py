@@ -105,7 +105,7 @@ async def fill(house: InProcessNode, answer: StepResponse, partition: str) -> No
 # Explaining
 
 
-async def test_an_explanation_agrees_with_the_step(house):
+async def test_explain_matches_actual_step_decision(house):
     """The example of the help: nothing is measured by the command, and the step's own context is supposed."""
     await materialize_output(house, await submit_step(house, measured("patients")), b"patients")
     words = ("intent", "explain", "--asset", "released", "--input", "patients", "--purpose", "survival_study")
@@ -128,7 +128,7 @@ async def test_an_explanation_agrees_with_the_step(house):
     assert "once these requirements are met, the step would run" in text
 
 
-async def test_a_purpose_that_no_policy_names_is_refused(house):
+async def test_explain_refuses_undefined_purpose(house):
     """Rules that restrict a purpose would not apply to a misspelt one."""
     words = ("intent", "explain", "--asset", "plain/a", "--purpose")
     slip = await run_cli(house, *words, "survival_studdy", status=1)
@@ -139,7 +139,7 @@ async def test_a_purpose_that_no_policy_names_is_refused(house):
 
 
 @pytest.mark.quick
-async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) -> None:
+async def test_explain_assumes_versioned_store_by_default(place: Path) -> None:
     """As the bridge says it of its IO managers: so the way is that in which the step is really asked for."""
     only_apart = (Purpose("care", ways=("dry_run",)),)
     async with run_solo_node(place, policy=build_policy_body(purposes=only_apart)) as house:
@@ -161,7 +161,7 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         assert (await told(house, *from_file, "--apart"))["way"] == "dry_run"
 
 
-async def test_an_explanation_reads_partitions_as_the_step_does(house):
+async def test_explain_resolves_input_partitions_like_real_step(house):
     for key in ("2026-01-01", "2026-01-02"):
         await make_partition(house, "plain/by_day", key)
     inputs = [InputSpec("plain/by_day", key) for key in ("2026-01-01", "2026-01-02")]
@@ -180,7 +180,7 @@ async def test_an_explanation_reads_partitions_as_the_step_does(house):
     assert "known partitions are '2026-01-01', '2026-01-02'" in missing.output
 
 
-async def test_an_explanation_takes_run_and_job_of_the_ticket(place, house):
+async def test_explain_uses_run_and_job_from_ticket(place, house):
     key, credential = await operator(house, place)
     ticket = place / "t.bin"
     words = ("ticket", "--key", key, "--credential", credential[:16], "--run", "r7", "--job", "study")
@@ -223,7 +223,7 @@ async def approver(house: InProcessNode, place: Path, class_: str) -> tuple[Path
     return await operator(house, place, class_=class_, **rights)
 
 
-async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
+async def test_missing_purpose_hint_mentions_purpose_option(place: Path) -> None:
     async with run_solo_node(place) as house:
         text = house.home.config.read_text()
         assert 'purpose = "care"' in text
@@ -236,7 +236,7 @@ async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
 # Approving
 
 
-async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
+async def test_approve_shows_full_intent_before_signing(place: Path) -> None:
     async with two(place) as (north, south):
         await materialize_output(north, await submit_step(north, measured("patients")), b"p")
         form = measured("pooled", "patients", run="run of\u00a0 the day", wait_s=0.5)
@@ -281,7 +281,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         assert re.search(r"Expected an intent, but .* is a record of kind permit", wrong.errors)
 
 
-async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place: Path) -> None:
+async def test_approve_warns_if_credential_cannot_approve_intent(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await operator(south, place, class_="data-protection-officer")
@@ -293,7 +293,7 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
         assert "is limited to other purposes (care)" in said["notes"][2]
 
 
-async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
+async def test_ineffective_approval_exits_with_status_1(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await approver(south, place, "data-steward")
@@ -318,7 +318,7 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         assert "This record has no effect: the requester's credential is invalid" in said.output
 
 
-async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within(place: Path) -> None:
+async def test_nested_authority_class_can_approve_and_decline_for_parent_class(place: Path) -> None:
     body = build_taxonomy_body()
     deputy = AuthorityClass("deputy", 700_000, within="data-protection-officer")
     homes = create_coalition(
@@ -339,7 +339,7 @@ async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within
 # Ids, partitions
 
 
-async def test_short_ids_work_wherever_an_id_is_taken(place, house):
+async def test_commands_accept_id_prefixes(place, house):
     await materialize_released_asset(house)
     lineage = await told(house, "lineage", "show", "released")
     assert (await told(house, "lineage", "show", lineage["target"][:16])) == lineage
@@ -361,7 +361,7 @@ async def test_short_ids_work_wherever_an_id_is_taken(place, house):
 
 
 @pytest.mark.quick
-async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_device(place, house):
+async def test_export_overwrites_only_regular_files_and_only_with_force(place, house):
     await make_partition(house, "plain/by_day", "2026-01-01")
     out, pipe = place / "notes.txt", place / "pipe"
     out.write_text("mine")
@@ -377,7 +377,7 @@ async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_de
 
 
 @pytest.mark.quick
-async def test_several_partitions_are_listed_and_none_is_chosen(place, house):
+async def test_lineage_lists_partitions_instead_of_choosing_one(place, house):
     for key in ("2026-01-01", "2026-01-02"):
         await make_partition(house, "plain/by_day", key)
     listed = await told(house, "lineage", "show", "plain/by_day")
@@ -403,7 +403,7 @@ async def test_several_partitions_are_listed_and_none_is_chosen(place, house):
 # Names that nobody published
 
 
-async def test_names_that_nobody_published_are_warned_of(house):
+async def test_credential_issue_warns_about_unknown_names(house):
     typo = (*AUTOMATION, "--class", "data-stewart", "--purpose", "survival_stdy", "--asset", "relesed")
     refused = await run_cli(house, *typo, "--strict", status=2)
     said = await run_cli(house, *typo)
@@ -441,7 +441,7 @@ async def test_names_that_nobody_published_are_warned_of(house):
 
 
 @pytest.mark.quick
-def test_names_are_known_without_a_node(place: Path) -> None:
+def test_unknown_name_warning_works_without_running_node(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH].path
     said = run_comity(
         *AUTOMATION, "--home", home, "--class", "data-stewart", "--out", place / "c.bin", "--json"
@@ -450,7 +450,7 @@ def test_names_are_known_without_a_node(place: Path) -> None:
     assert len(said.json["warnings"]) == 1
 
 
-async def test_transitions_are_listed_and_taken_back(house):
+async def test_transitions_can_be_listed_and_withdrawn(house):
     said = await told(house, "transition", "publish", "--asset", f"{NORTH}/released", "--purpose", "care")
     (row,) = await told(house, "transition", "list")
     assert (row["transition"], row["state"], row["purpose"]) == (said["record"], "in force", "care")
@@ -463,7 +463,7 @@ async def test_transitions_are_listed_and_taken_back(house):
     assert "but this command can only revoke a transition" in wrong.errors
 
 
-async def test_a_revocation_says_whose_and_what_is_left(house):
+async def test_revoke_reports_subject_and_remaining_credential(house):
     newer = await told(
         house,
         *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
@@ -480,7 +480,7 @@ async def test_a_revocation_says_whose_and_what_is_left(house):
     assert "no other credential for runs without a launch ticket" in last.output
 
 
-async def test_a_refusal_is_told_from_a_restriction(house):
+async def test_output_distinguishes_refusal_causes_from_restrictions(house):
     """A rule that withholds columns is no reason why an intent was refused."""
     await publish_automation_credential(house, assets=("plain/**",))
     answer = await submit_step(house, build_step_request("released", purpose="survival_study"))
@@ -497,7 +497,7 @@ async def test_a_refusal_is_told_from_a_restriction(house):
         assert "because quasi_identifier" not in text
 
 
-async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> None:
+async def test_restriction_is_not_shown_as_cause_of_deferral(place: Path) -> None:
     rule = (
         '@id("counts") @mode("restrict") @reason("a_low_count") @obliges("min_count(column=n, least=5)")\n'
         'forbid(principal, action == Action::"materialize", resource in DataClass::"pooled");'
@@ -514,7 +514,7 @@ async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> No
 
 
 @pytest.mark.quick
-def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
+def test_rules_withholding_all_columns_are_shown_as_cause_of_refusal() -> None:
     def cause(code: str, mode: str, **parameters: str) -> Any:
         return {"code": code, "rule": "r", "mode": mode, "parameters": parameters, "message": ""}
 
@@ -530,7 +530,7 @@ def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
 
 
 @pytest.mark.quick
-def test_columns_that_a_policy_lists_are_named_even_if_all_of_them_are_permitted() -> None:
+def test_policy_columns_are_listed_even_if_all_are_permitted() -> None:
     output: Any = {"all_columns": True, "columns": ["n", "day"]}
     assert format_permitted_columns(output) == "columns n, day"
     assert format_permitted_columns(output | {"columns": []}) == "all columns"
@@ -540,7 +540,7 @@ def test_columns_that_a_policy_lists_are_named_even_if_all_of_them_are_permitted
 
 
 @pytest.mark.quick
-async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
+async def test_missing_or_empty_token_error_suggests_starting_node(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     home = homes[NORTH]
     # With the operator's token, nobody would notice.
@@ -558,7 +558,7 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
 
 
 @pytest.mark.quick
-def test_a_record_of_a_file_needs_no_node(place: Path) -> None:
+def test_record_show_reads_file_without_running_node(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH].path
     out = place / "c.bin"
     run_comity(*AUTOMATION, "--home", home, "--class", "agent", "--out", out)

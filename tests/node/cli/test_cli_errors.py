@@ -29,7 +29,7 @@ def error_of(result: CommandResult) -> Any:
     return result.json["error"]
 
 
-def test_errors_are_said_to_people_and_to_programs(place: Path) -> None:
+def test_errors_are_reported_as_text_and_json(place: Path) -> None:
     said = run_comity("coalition", "show", place / "absent.toml", status=2)
     assert said.output == ""
     assert said.errors.startswith("comity: ")
@@ -39,7 +39,7 @@ def test_errors_are_said_to_people_and_to_programs(place: Path) -> None:
     assert "absent.toml" in error_of(said)["message"]
 
 
-def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
+def test_stopped_node_exits_with_status_3(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     for words in (
         ("node", "status"),
@@ -66,13 +66,11 @@ def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
         (("key", "stolen", "node", "--since", "31.1.2026"), "such as 2026-01-31 or 2026-01-31T18:00:00"),
     ],
 )
-def test_a_wrong_value_is_answered_with_the_values_that_are_possible(
-    words: tuple[str, ...], wanted: str
-) -> None:
+def test_invalid_value_error_describes_accepted_values(words: tuple[str, ...], wanted: str) -> None:
     assert wanted in error_of(run_comity(*words, "--json", status=2))["message"]
 
 
-def test_a_home_without_a_node_is_status_2(place: Path) -> None:
+def test_uninitialized_node_directory_exits_with_status_2(place: Path) -> None:
     (place / "empty").mkdir()
     for home in (place / "nothing", place / "empty"):
         for words in (
@@ -86,7 +84,7 @@ def test_a_home_without_a_node_is_status_2(place: Path) -> None:
         assert "comity node init" in run_comity("node", "doctor", "--home", home, status=1).output
 
 
-def test_settings_are_checked_without_a_start(place: Path) -> None:
+def test_config_check_validates_settings_without_starting_node(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     assert run_comity("config", "check", "--home", home.path, "--json").json["coalition"] is True
     text = home.config.read_text()
@@ -100,20 +98,20 @@ def test_settings_are_checked_without_a_start(place: Path) -> None:
     assert "chmod 600" in run_comity("config", "check", "--home", home.path, status=2).errors
 
 
-def test_wrong_options_are_status_2() -> None:
+def test_usage_errors_exit_with_status_2() -> None:
     assert run_comity("node", "statsu", status=2).errors
     assert "Did you mean comity node doctor?" in error_of(run_comity("doctor", "--json", status=2))["message"]
     assert run_comity("verify", "x", status=2).errors
     assert run_comity("credential", "issue", "--kind", "robot", status=2).errors
 
 
-def test_a_key_is_stolen_since_no_time_that_is_still_to_come() -> None:
+def test_key_stolen_rejects_future_since_time() -> None:
     for whose in ("node", "agent/a1"):
         said = run_comity("key", "stolen", whose, "--since", "2999-01-31", status=2)
         assert "--since 2999-01-31T00:00:00Z is in the future. The current time is 2" in said.errors
 
 
-def test_a_wrong_option_is_said_to_programs_too() -> None:
+def test_usage_errors_are_reported_as_json() -> None:
     for words, part in (
         (("node", "statsu"), "statsu"),
         (("verify", "x"), "--roots"),
@@ -128,7 +126,7 @@ def test_a_wrong_option_is_said_to_programs_too() -> None:
     assert "Usage" in run_comity("verify", "--help", "--json").output
 
 
-def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
+def test_errors_include_file_name_and_fix(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     north, stranger = homes[NORTH], create_member(place, "stranger.example")
     damaged = place / "damaged.toml"
@@ -171,7 +169,7 @@ def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
         assert "regex" not in said.errors
 
 
-def test_a_file_whose_signatures_do_not_check_is_named(place: Path) -> None:
+def test_invalid_signature_error_includes_file_name(place: Path) -> None:
     """Whatever command reads it."""
     home = create_coalition(place, (NORTH,))[NORTH]
     file = read_coalition_file(home.coalition)
@@ -184,7 +182,7 @@ def test_a_file_whose_signatures_do_not_check_is_named(place: Path) -> None:
         assert "forged.toml: The coalition file failed verification" in said.errors
 
 
-def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> None:
+def test_os_errors_are_reported_with_file_path(place: Path) -> None:
     """As where a disk is full or a folder another user's, whichever command meets it."""
     home = create_coalition(place, (NORTH,))[NORTH]
     file = place / "file"
@@ -200,14 +198,14 @@ def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> No
         assert str(named) in error_of(said)["message"], words
 
 
-def test_a_cell_of_a_table_is_whole_in_a_file() -> None:
+def test_table_cells_are_not_wrapped_in_redirected_output() -> None:
     out = StringIO()
     with redirect_stdout(out):
         print_table(Console(), ("A", "B"), [("x" * 150, "y" * 150)], "")
     assert f"{'x' * 150}  {'y' * 150}" in out.getvalue()
 
 
-def test_names_ids_and_times_stay_whole_at_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_terminal_table_does_not_split_names_ids_or_times(capsys: pytest.CaptureFixture[str]) -> None:
     out = Console()
     out.width = 100
     row = ("partner_export", "execute", "2026-12-22T10:20Z", "partner_export", "4f3a2b1c", "ab" * 6, "cd" * 6)
@@ -227,7 +225,7 @@ def test_names_ids_and_times_stay_whole_at_a_terminal(capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize("width", [20, 40, 60, 80, 100, 200])
-def test_no_table_breaks_a_word(width: int) -> None:
+def test_table_wrapping_never_splits_words(width: int) -> None:
     rows = [
         ("ASSET", "BECAUSE", "NEWEST"),
         ("a_long_name/of_parts", "the purpose is not allowed", "0123456789abcdef"),
@@ -238,14 +236,14 @@ def test_no_table_breaks_a_word(width: int) -> None:
         assert any(word in line for line in lines), (word, lines)
 
 
-def test_own_assets_are_named_as_commands_take_them() -> None:
+def test_own_asset_names_omit_domain_unless_ambiguous() -> None:
     assert shorten_asset_name("a.example/raw/x", "a.example") == "raw/x"
     assert shorten_asset_name("b.example/raw/x", "a.example") == "b.example/raw/x"
     # Without the domain, this would be an asset of b.example.
     assert shorten_asset_name("a.example/b.example/x", "a.example") == "a.example/b.example/x"
 
 
-def test_a_yes_that_was_typed_ahead_is_no_answer():
+def test_confirmation_prompt_ignores_typed_ahead_input():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b"y\n")
     program = "from comity.node.cli.terminal.errors import flush_and_confirm as ask; print(ask('Sign?'))"

@@ -45,7 +45,7 @@ def on(screen: io.StringIO) -> Console:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_what_is_done_is_shown_and_taken_away() -> None:
+def test_progress_is_shown_and_then_erased() -> None:
     screen = Screen()
     with show_progress("reading", as_json=False, console=on(screen)) as shown:
         shown.update("judging\x1b[2J[red]votes", 3, 12)
@@ -58,14 +58,14 @@ def test_what_is_done_is_shown_and_taken_away() -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_programs_see_nothing_of_it() -> None:
+def test_progress_is_hidden_in_json_mode() -> None:
     screen = io.StringIO()
     with show_progress("judging", as_json=True, console=on(screen)) as shown:
         shown.update("judging votes again", 1, 2)
     assert screen.getvalue() == ""
 
 
-def test_what_is_quick_shows_nothing() -> None:
+def test_progress_is_hidden_for_quick_work() -> None:
     screen = io.StringIO()
     with show_progress("judging", as_json=False, console=on(screen)) as shown:
         shown.update("judging votes again", 1, 2)
@@ -73,7 +73,7 @@ def test_what_is_quick_shows_nothing() -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_an_error_takes_it_away_too() -> None:
+def test_progress_is_erased_on_error() -> None:
     screen = Screen()
 
     def fail() -> None:
@@ -87,7 +87,7 @@ def test_an_error_takes_it_away_too() -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_file_is_no_terminal_whatever_the_environment_says(
+def test_progress_is_hidden_when_redirected_despite_force_color(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -129,7 +129,7 @@ def on_terminal(home: Path, *options: str) -> tuple[int, str, str]:
 
 
 @pytest.mark.slow
-async def test_a_command_that_waits_says_for_what_on_a_terminal_alone(place: Path) -> None:
+async def test_waiting_command_shows_progress_only_on_terminal(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     async with run_connected_nodes(homes) as houses:
         await houses[SOUTH].shut_down()

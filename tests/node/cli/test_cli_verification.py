@@ -19,7 +19,7 @@ async def versions(house: InProcessNode, *contents: bytes) -> None:
         await materialize_output(house, await submit_step(house, form), content)
 
 
-async def test_bytes_that_are_others_fail_and_the_version_goes_back(place: Path) -> None:
+async def test_failed_content_verification_rolls_back_to_previous_version(place: Path) -> None:
     async with run_solo_node(place) as house:
         await versions(house, b"first", b"second")
         file = place / "a.csv"
@@ -44,7 +44,7 @@ async def test_bytes_that_are_others_fail_and_the_version_goes_back(place: Path)
         assert shown["actuations"][0]["generation"] == 1
 
 
-async def test_what_was_said_is_listed_and_taken_back(place: Path) -> None:
+async def test_verification_can_be_listed_and_withdrawn(place: Path) -> None:
     async with run_solo_node(place) as house:
         await versions(house, b"first")
         words = ("verification", "publish", "plain/a", "--failed", "--check", "row_count_wrong", "--json")
@@ -80,7 +80,7 @@ MISTAKES = [
 ]
 
 
-async def test_what_is_wrong_is_said(place: Path) -> None:
+async def test_invalid_arguments_produce_specific_errors(place: Path) -> None:
     async with run_solo_node(place) as house:
         await versions(house, b"first")
         for words, problem in MISTAKES:

@@ -47,7 +47,7 @@ def check(*words, status=0):
         ("nitro/attestation.b64", "2024-09-07T15:00", "nitro", 3),
     ],
 )
-def test_the_kind_of_a_sample_is_found(vectors, files, at, kind, tier):
+def test_detects_evidence_kind_and_tier_of_sample(vectors, files, at, kind, tier):
     result = check(
         *(vectors / name for name in files.split()), "--at", at, "--json", status=int(not tier)
     ).json
@@ -57,7 +57,7 @@ def test_the_kind_of_a_sample_is_found(vectors, files, at, kind, tier):
     assert set(result) == list_documented_fields("evidence check")
 
 
-def test_evidence_that_fails_by_time_names_the_option(vectors):
+def test_expired_evidence_suggests_at_option(vectors):
     old = vectors / "nitro/attestation_2.bin"
     at = check(old, status=1).output.partition("--at ")[2].strip().rstrip(".")
     assert check(old, "--at", at, "--json").json["tier"] == 3
@@ -83,7 +83,7 @@ def test_evidence_that_fails_by_time_names_the_option(vectors):
         lambda data: b'"' + base64.urlsafe_b64encode(data).rstrip(b"=") + b'"',
     ],
 )
-def test_files_are_read_as_people_save_them(saved, form):
+def test_reads_evidence_files_in_common_encodings(saved, form):
     made = synthetic_evidence.snp(NONCE, T)
     chain = made.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
     *files, root = saved(form(made.quoted.report), form(made.quoted.certificates[0]), chain, made.root_pem)
@@ -96,13 +96,13 @@ def test_files_are_read_as_people_save_them(saved, form):
     )
 
 
-def test_only_the_root_of_a_chain_is_trusted(saved):
+def test_trusts_only_root_certificate_of_chain(saved):
     made = synthetic_evidence.snp(NONCE, T, revoked=True)
     quoted, chain, revoked = saved(encode(made.quoted), *made.endorsements)
     assert "has been revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
 
 
-def test_the_lines_and_the_next_step_are_printed(saved):
+def test_prints_individual_checks_and_next_command(saved):
     quoted, root = saved(encode(QUOTED), ROOT.certificate)
     said = " ".join(check(quoted, "--root", root).output.split())
     verdict = verify_evidence("tpm2", QUOTED, VerifierContext(T))
@@ -122,7 +122,7 @@ def test_the_lines_and_the_next_step_are_printed(saved):
     assert "--platform" not in refused
 
 
-def test_the_files_of_tpm2_quote_are_joined(saved):
+def test_combines_tpm2_quote_output_files(saved):
     slots = [struct.pack("<H64s", 32, QUOTED.registers[at : at + 32]) for at in range(0, 15 * 32, 32)]
     serialized = struct.pack("<IHB3s122xI", 1, 0xB, 3, b"\xff\xfb\0", 2)
     serialized += struct.pack("<I528sI528s", 8, b"".join(slots[:8]), 7, b"".join(slots[8:]))
@@ -140,7 +140,7 @@ def test_the_files_of_tpm2_quote_are_joined(saved):
     assert "missing: signature" in check(*files[:-1], status=2).errors
 
 
-def test_wrong_input_is_explained(saved, tmp_path):
+def test_invalid_input_produces_specific_errors(saved, tmp_path):
     quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
     for words, message in (
         ((empty,), "is not recognized as"),
@@ -157,7 +157,7 @@ def test_wrong_input_is_explained(saved, tmp_path):
 
 
 @pytest.mark.slow
-def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
+def test_works_without_node_directory_or_node_extra(saved, tmp_path):
     program = (
         "import sys; from comity.node.cli.terminal.commands import NODE_EXTRA_PACKAGES;"
         " sys.modules.update(dict.fromkeys(NODE_EXTRA_PACKAGES));"
@@ -170,7 +170,7 @@ def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
     assert "at most tier 1" in done.stdout
 
 
-def test_a_damaged_endorsement_is_named(saved):
+def test_error_identifies_corrupted_endorsement_file(saved):
     made = synthetic_evidence.snp(NONCE, T)
     report, cut = saved(made.quoted.report, made.quoted.certificates[0][:-9])
     assert f"{cut} is corrupted" in " ".join(check(report, cut, status=2).errors.split())

@@ -76,7 +76,7 @@ def command_of(words: list[str]) -> str:
 
 
 @pytest.mark.slow
-def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
+def test_two_member_coalition_can_be_created_from_help_text_alone(place: Path) -> None:
     terminal, screen = QuickTerminal(place), Screen()
     filled: dict[str, str] = dict(zip(("4101", "4102"), map(str, find_free_ports(2)), strict=True))
     try:
@@ -104,7 +104,7 @@ def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
         terminal.close()
 
 
-def test_what_nobody_has_said_is_noticed() -> None:
+def test_screen_rejects_commands_options_and_values_not_yet_shown() -> None:
     screen = Screen()
     screen.require_known(["comity", "--help"])
     for typed, problem in (

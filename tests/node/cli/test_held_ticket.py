@@ -20,7 +20,7 @@ unless { context.ticket };
 """
 
 
-async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(place: Path) -> None:
+async def test_held_run_resumes_after_ticket_is_signed_with_cli(place: Path) -> None:
     async with run_solo_node(place, policy=build_policy_body(RULES + TICKETED)) as house:
         steps = [LaunchStepSpec("survival", [OutputSpec("survival")])]
         code = sha256(b"code").hex()

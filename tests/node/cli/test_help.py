@@ -28,14 +28,14 @@ def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
         yield from help_texts(f"{name} {word}", subcommand)
 
 
-def test_every_command_is_in_one_group() -> None:
+def test_every_command_is_in_exactly_one_group() -> None:
     assert sorted(name for group in GROUPS.values() for name in group) == sorted(
         get_root_command().commands.keys() - {"observe"}
     )
 
 
 @pytest.mark.slow
-def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_help_lists_common_commands_first_and_one_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
     front, whole = run_comity("--help").output, run_comity("--help-all").output
     listed = whole[whole.index("╭─ Common commands") :]
@@ -47,7 +47,7 @@ def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: p
     assert "docs/quickstart.md" in listed.rpartition("╯")[2]
 
 
-def test_no_help_has_a_private_word() -> None:
+def test_help_contains_no_internal_jargon() -> None:
     lines = {name: line for group in GROUPS.values() for name, line in group.items()}
     found = []
     for name, text in [*help_texts("comity", get_root_command()), *lines.items()]:
@@ -68,16 +68,16 @@ def test_no_help_has_a_private_word() -> None:
         ("version", "comity --version"),
     ],
 )
-def test_a_word_that_is_not_a_command_gets_a_hint(typed: str, meant: str) -> None:
+def test_unknown_command_suggests_alternatives(typed: str, meant: str) -> None:
     said = run_comity(typed, "--json", status=2).json["error"]["message"]
     assert said == f"No such command {typed!r}. Did you mean {meant}?"
 
 
-def test_a_word_without_a_likeness_gets_no_hint() -> None:
+def test_unknown_command_without_close_match_gets_no_suggestion() -> None:
     assert "Did you mean" not in run_comity("xyzzy", status=2).errors
 
 
-def test_hints_name_commands_that_exist() -> None:
+def test_suggested_commands_exist() -> None:
     known = {name for name, _ in help_texts("comity", get_root_command())} | {
         "comity --help",
         "comity --version",

@@ -58,7 +58,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_rules_for_several_code_locations(project: Path, tmp_path: Path) -> None:
+def test_init_proposes_policy_for_multiple_code_locations(project: Path, tmp_path: Path) -> None:
     """Two have a module of the same name, one has components, and one does not load."""
     names = ("clinic", "partner", "broken")
     listed = "\n".join(f'[[workspace.projects]]\npath = "{name}"' for name in names)
@@ -86,7 +86,9 @@ def test_rules_for_several_code_locations(project: Path, tmp_path: Path) -> None
     assert f'COMITY_HOME={home}"' in Path(said["service"]).read_text()
 
 
-def test_rules_that_exist_are_used(project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_uses_existing_policy_files(
+    project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They can be at the root of the repository."""
     run_comity("policy", "template", "comity")
     (project / ".git").mkdir()
@@ -106,7 +108,7 @@ def test_rules_that_exist_are_used(project: Path, tmp_path: Path, monkeypatch: p
     assert "already contains a node, so nothing was changed" in said
 
 
-def test_mistakes_are_told_before_anything_is_made(project: Path, tmp_path: Path) -> None:
+def test_init_reports_errors_before_creating_node_directory(project: Path, tmp_path: Path) -> None:
     home = tmp_path / "node"
     assert "comity init clinic-north.example" in init(home, status=2).errors
     assert "clinic does not look like a domain" in init(home, "clinic", status=2).errors
@@ -122,7 +124,7 @@ def test_mistakes_are_told_before_anything_is_made(project: Path, tmp_path: Path
     assert not home.exists()
 
 
-def test_the_one_file_with_definitions_is_found_under_any_name(project):
+def test_finds_only_definitions_file_regardless_of_name(project):
     written(project / "library.py", EXPORTS)
     written(project / "script.py", "print('Definitions(')")
     assert [location.file for location in find_projects(project)] == [str(project / "library.py")]
@@ -133,7 +135,7 @@ def test_the_one_file_with_definitions_is_found_under_any_name(project):
 
 
 @pytest.mark.slow
-def test_the_rules_of_a_named_file_lie_beside_it(project, tmp_path):
+def test_policy_is_written_next_to_specified_definitions_file(project, tmp_path):
     written(project / "school/marks.py", EXPORTS)
     init(tmp_path / "node", "school.example", "--dagster", "school/marks.py")
     assert '"*/exports/patients"' in (project / "school/comity/policy.toml").read_text()

@@ -215,7 +215,7 @@ STUDY = ("invite", "--name", "study", "--asset", "partner_export")
 
 
 @pytest.mark.slow
-def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> None:
+def test_two_members_create_coalition_and_third_joins_through_relay(town: Town) -> None:
     clinic, institute = town.member("clinic", has_port=True), town.member("institute")
     registry = create_member(town.place, "registry.example")
     town.start(clinic)
@@ -287,7 +287,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
 
 
 @pytest.mark.slow
-def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town) -> None:
+def test_stolen_code_is_useless_and_tampered_offer_is_not_signed(town: Town) -> None:
     clinic, institute, thief = (
         town.member("clinic", has_port=True),
         town.member("institute"),
@@ -346,7 +346,7 @@ def fingerprint_of(*homes: NodeDirectory) -> str:
 
 
 @pytest.mark.slow
-def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_it(town: Town) -> None:
+def test_invitation_uses_closed_exports_only_if_requested_and_supported(town: Town) -> None:
     clinic, institute = town.member("clinic", has_port=True), town.member("institute")
     town.start(clinic)
     expecting = ("--expect-key", key_of(institute))
@@ -428,7 +428,7 @@ class Project:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("own", ["--closed", "--open", ""])
-def test_both_founders_list_their_exports_as_the_messages_say(
+def test_both_founders_can_allowlist_exports_by_following_messages(
     town: Town, own: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clinic, institute = (
@@ -477,7 +477,7 @@ def codes_of(inviter: Running) -> list[str]:
 
 
 @pytest.mark.slow
-def test_six_homes_found_a_coalition_with_three_commands_each(
+def test_six_members_create_coalition_with_three_commands_each(
     town: Town, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(town.place)
@@ -515,7 +515,9 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
 
 
 @pytest.mark.slow
-def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coalition_is_not_created_unless_all_listed_founders_agree(
+    town: Town, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clinic = town.member("clinic", has_port=True)
     north, south = (create_member(town.place, f"{name}.example") for name in ("north", "south"))
     town.start(clinic)
@@ -572,7 +574,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> None:
+def test_quorum_admits_invitee_when_ballots_are_enabled(town: Town) -> None:
     homes = [
         create_member(town.place, f"m{n}.example", listen=f"127.0.0.1:{p}")
         for n, p in enumerate(find_free_ports(4))
@@ -615,7 +617,7 @@ def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> N
     ],
     ids=["expired", "capitals", "end", "period", "beginning", "letter", "sign", "address"],
 )
-def test_a_wrong_code_gets_its_own_error(town: Town, typed: str, said: str) -> None:
+def test_invalid_code_gets_specific_error_that_omits_code(town: Town, typed: str, said: str) -> None:
     home = create_member(town.place, "institute.example")
     errors = run_comity("coalition", "join", typed, "--home", home.path, status=1).errors
     assert said in errors

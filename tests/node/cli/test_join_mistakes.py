@@ -48,7 +48,7 @@ def quoted() -> set[str]:
     return set(ROW.findall(PAGE.read_text().split("## Troubleshooting")[1]))
 
 
-def test_every_mistake_of_the_page_is_said_so(place: Path) -> None:
+def test_documented_join_errors_match_actual_messages(place: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -90,7 +90,7 @@ def mistakes(address: str) -> Iterator[str]:
     yield wrong("coalition", "sign", "next.toml", "--home", "east-anew")
 
 
-def test_a_newcomer_is_shown_all_rules_before_it_signs_and_a_member_what_changes(place: Path) -> None:
+def test_sign_shows_all_rules_to_invitee_and_only_changes_to_member(place: Path) -> None:
     for name in ("north", "east"):
         run_comity("node", "init", "--member", f"clinic-{name}.example", "--listen", "127.0.0.1:4101", name)
     run_comity("policy", "template", "site")
@@ -121,7 +121,7 @@ class Starting:
         return {"governance_complete": True, "quorum_reachable": True, **counts, **answer}
 
 
-def test_who_waits_for_a_node_waits_for_its_start_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_status_also_waits_for_node_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_status, "POLL_INTERVAL_S", 0.0)
     assert node_status.wait_for_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
     with pytest.raises(NodeNotRunningError):
@@ -137,7 +137,7 @@ class NeverStarted:
         )
 
 
-def test_who_has_waited_in_vain_is_not_told_to_type_the_same_again() -> None:
+def test_startup_timeout_hint_does_not_suggest_same_command() -> None:
     with pytest.raises(NodeStartingError, match="Timed out after 0 seconds: the node is starting") as raised:
         node_status.wait_for_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
     assert "--until" not in raised.value.hint

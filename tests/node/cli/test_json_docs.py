@@ -22,7 +22,7 @@ from response_types import find_type_mismatches
 from surface import list_documented_fields
 
 
-def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
+def test_json_reference_lists_every_status_and_fields_for_every_command() -> None:
     standings = page().partition("## Intent statuses")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
         "standing",
@@ -32,7 +32,7 @@ def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
 
 
 @pytest.mark.slow
-async def test_the_commands_print_what_the_types_say(place: Path) -> None:
+async def test_json_output_matches_declared_types(place: Path) -> None:
     async with run_solo_node(place) as house:
         await publish_automation_credential(house)
         made = await submit_step(house, build_step_request("plain/a", run="run-1"))

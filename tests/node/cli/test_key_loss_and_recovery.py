@@ -87,7 +87,7 @@ def until(ask: Any, wanted: Any) -> Any:
     return found
 
 
-def test_a_node_that_was_lost_goes_on_from_a_backup_and_contradicts_nothing(
+def test_lost_node_resumes_from_backup_without_conflicting_records(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
     north, south = coalition[NORTH], coalition[SOUTH]
@@ -138,7 +138,7 @@ def test_a_node_that_was_lost_goes_on_from_a_backup_and_contradicts_nothing(
     assert answer.votes[NORTH] == "execute"
 
 
-def test_a_stolen_key_of_a_node_counts_no_more_and_its_node_goes_on(
+def test_stolen_node_key_is_revoked_and_node_continues_with_new_key(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
     north, south = coalition[NORTH], coalition[SOUTH]
@@ -171,7 +171,7 @@ def test_a_stolen_key_of_a_node_counts_no_more_and_its_node_goes_on(
     assert answer.votes[NORTH] == "execute"
 
 
-def test_a_backup_from_before_a_theft_is_restored_without_the_stolen_key(
+def test_backup_from_before_theft_is_restored_without_stolen_key(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
     """As docs/recovery.md has it: the members answer to the connections of the backup no more."""
@@ -196,9 +196,7 @@ def test_a_backup_from_before_a_theft_is_restored_without_the_stolen_key(
     made(north, "released")
 
 
-def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(
-    shared: dict[str, OrganizationProcess],
-) -> None:
+def test_stolen_organization_key_is_replaced_in_new_epoch(shared: dict[str, OrganizationProcess]) -> None:
     north = shared[NORTH]
     in_reach(north)
     place = north.home.parent
@@ -245,7 +243,9 @@ def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(
     north.run_command("node", "doctor")
 
 
-def test_a_stolen_key_of_a_person_approves_nothing_more(shared: dict[str, OrganizationProcess]) -> None:
+def test_stolen_approver_key_has_credential_revoked_and_reissued(
+    shared: dict[str, OrganizationProcess],
+) -> None:
     south = shared[SOUTH]
     in_reach(south)
     place = south.home.parent
@@ -270,7 +270,7 @@ def test_a_stolen_key_of_a_person_approves_nothing_more(shared: dict[str, Organi
     south.run_command("key", "lost", place / "officer.pub.json", status=2)
 
 
-def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renewed() -> None:
+def test_reverted_node_directory_blocks_signing_until_key_is_renewed() -> None:
     with founded(names=(NORTH, SOUTH)) as members:
         north, south = members.values()
         made(north, "released")

@@ -66,12 +66,12 @@ ORDERS = model("orders", COLUMNS, contract=CONTRACT, **stating("personal"))
 STAGED = model("stg_orders", schema="staging")
 
 
-def test_a_project_that_agrees_has_no_differences(place: Path) -> None:
+def test_matching_project_has_no_differences(place: Path) -> None:
     """A data class includes those within it. Models without a statement may be left to wide entries, or to none."""
     assert found(place, ORDERS, STAGED, model("unknown")) == []
 
 
-def test_data_classes_that_the_policy_does_not_give_are_named(place: Path) -> None:
+def test_reports_dbt_classes_that_policy_does_not_assign(place: Path) -> None:
     columns = {"id": stating("key"), "note": stating("health")}
     assert found(
         place,
@@ -89,7 +89,7 @@ def test_data_classes_that_the_policy_does_not_give_are_named(place: Path) -> No
     ]
 
 
-def test_columns_of_enforced_contracts_are_compared_both_ways(place: Path) -> None:
+def test_enforced_contract_columns_are_compared_in_both_directions(place: Path) -> None:
     columns = {"id": {}, "email": {}, "amount": {}}
     assert found(place, model("orders", columns, contract=CONTRACT), STAGED) == [
         ("dbt_column_unlisted", 8, "model.shop.orders", "amount"),
@@ -98,7 +98,7 @@ def test_columns_of_enforced_contracts_are_compared_both_ways(place: Path) -> No
     assert found(place, model("orders", columns), STAGED) == []
 
 
-def test_a_replacement_that_changes_a_declared_type_is_named(place: Path) -> None:
+def test_reports_masking_that_changes_declared_column_type(place: Path) -> None:
     types = {"id": "bigint", "case_id": "varchar(40)", "born": "date", "since": "integer"}
     words = write(
         place,
@@ -115,7 +115,7 @@ def test_a_replacement_that_changes_a_declared_type_is_named(place: Path) -> Non
     assert sorted(each["model_column"] for each in said if each["code"] == "type_changes") == ["born", "id"]
 
 
-def test_a_column_of_counts_under_a_rule_that_counts_rows_is_named(place: Path) -> None:
+def test_reports_count_column_under_min_group_rows_rule(place: Path) -> None:
     """Its name and its declared type say what it holds."""
     obliged = (
         '@id("small") @mode("restrict") @reason("small") @obliges("min_group_rows(column=id, rows=5)")\n'
@@ -136,7 +136,7 @@ def test_a_column_of_counts_under_a_rule_that_counts_rows_is_named(place: Path) 
     ]
 
 
-def test_patterns_for_dbt_that_match_no_model_are_named(place: Path) -> None:
+def test_reports_dbt_patterns_that_match_no_model(place: Path) -> None:
     entries = "".join(
         f'[[assets]]\npattern = "{pattern}"\ndata_class = "other"\n'
         for pattern in ("*/ordrs", "*/staging/gone", "*/stagin/**", "*/report", f"{SOUTH}/ordrs")
@@ -155,7 +155,7 @@ def test_patterns_for_dbt_that_match_no_model_are_named(place: Path) -> None:
     assert "These patterns match nothing in the dbt project: */report." in said
 
 
-def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
+def test_differences_are_warnings_with_suggested_fixes(place: Path) -> None:
     """Without a home the first card says whose project it is. Without a card, domains do not count."""
     words = write(place, model("orders", **stating("health")), STAGED)
     card = create_member(place, NORTH).card
@@ -173,7 +173,7 @@ def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
     run_comity(*words, "--strict", status=1)
 
 
-def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
+def test_invalid_project_is_rejected_with_actionable_error(place: Path) -> None:
     words = write(place, model("orders", meta={"comity": {"dataclass": "health"}}))
     said = run_comity(*words, status=2).errors
     assert "meta.comity for model.shop.orders" in said
@@ -194,7 +194,7 @@ def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
     )
 
 
-def test_lint_names_what_is_left_open(place: Path) -> None:
+def test_lint_reports_unprotected_assets_and_columns(place: Path) -> None:
     def query(name: str, code: str, parent: str, *columns: str, **config: Any) -> dict[str, Any]:
         above = {"raw_code": code, "depends_on": {"nodes": [f"model.shop.{parent}"]}}
         return model(name, {column: {} for column in columns}, **config) | above
@@ -221,7 +221,7 @@ def test_lint_names_what_is_left_open(place: Path) -> None:
     assert f"these columns are unclassified: Email (contact in {NORTH}/orders)" in run_comity(*words).output
 
 
-def test_a_plain_column_passes_no_class_on(place: Path) -> None:
+def test_plain_column_does_not_propagate_class(place: Path) -> None:
     below = model("outside", {}) | {"depends_on": {"nodes": ["model.shop.report"]}}
     policy = POLICY + 'column_classes = { plain = ["email"] }\n'
     words = write(place, model("report", {"email": {}}), below, policy=policy)

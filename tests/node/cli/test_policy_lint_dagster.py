@@ -91,7 +91,7 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
         (["empty_export"], "customers", []),
     ],
 )
-def test_an_asset_is_the_rename_of_at_most_one_entry(tmp_path, old, new, renamed):
+def test_asset_is_suggested_as_rename_of_at_most_one_entry(tmp_path, old, new, renamed):
     source = propose(tmp_path, [PEOPLE, *(ProjectAsset(f"shop/marts/{name}") for name in old)])
     tables = [PEOPLE, ProjectAsset(f"shop/marts/{new}", parents=["people"])]
     problems = ProjectComparison(source, tables, (), "a.example").find_problems()
@@ -99,7 +99,7 @@ def test_an_asset_is_the_rename_of_at_most_one_entry(tmp_path, old, new, renamed
     assert patterns == [f"*/shop/marts/{name}" for name in renamed]
 
 
-def test_a_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
+def test_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
     export, file = ProjectAsset("partner_export"), tmp_path / "policy.toml"
     propose(tmp_path, [export], lines="keep = []")
     file.write_text(

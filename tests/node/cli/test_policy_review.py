@@ -45,7 +45,7 @@ def project():
         yield north, file, ("policy", "review", "--policy", file)
 
 
-def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
+def test_accepting_proposals_closes_policy_and_allowlists_columns(project):
     north, file, review = project
     assert run(north, "out/wards") == ["shownAs", "ward", "days"]
     file.write_text(before := f"\ufeff{file.read_text()}")
@@ -69,7 +69,7 @@ def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
 
 
 @pytest.mark.slow
-def test_a_person_changes_single_columns(project, monkeypatch):
+def test_interactive_review_overrides_individual_columns(project, monkeypatch):
     north, _, review = project
     run(north, "out/wards")
     answers = iter(["keep email", "keep nothing", "mask email", "withhold DAYS", ""])
@@ -85,7 +85,7 @@ def test_a_person_changes_single_columns(project, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(project):
+def test_review_reports_what_stopped_run_and_unpublished_edits(project):
     north, file, review = project
     run(north, "out/wards")
     north.run_for_output(*review, "--yes")
@@ -101,7 +101,7 @@ def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(pro
     assert "not active" not in north.run_for_output(*review, "--check")
 
 
-def test_a_new_entry_copies_the_wider_one_and_all_comments_stay():
+def test_new_entry_copies_broader_entry_and_preserves_comments():
     text = """\
 # All exports
 [[assets]]

@@ -50,7 +50,7 @@ def draft(place: Path, rules: str = RULES) -> Path:
     return place / "draft.toml"
 
 
-async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path) -> None:
+async def test_explain_evaluates_step_under_unsigned_draft_policy(place: Path) -> None:
     policy = draft(place)
     explain = ("intent", "explain", "--asset", "released", "--input", "patients", "--purpose", "care")
     async with run_solo_node(place) as house:
@@ -82,7 +82,7 @@ async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path
         assert "--taxonomy requires --policy" in wrong.errors
 
 
-async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> None:
+async def test_policy_test_reevaluates_past_decisions_under_draft(place: Path) -> None:
     policy = draft(place)
     async with run_solo_node(place) as house:
         nothing = await run_cli(house, "policy", "test", policy)
@@ -109,7 +109,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
         assert "without time, status, sex" in shown
 
 
-async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
+async def test_withheld_rows_are_listed_only_by_writer_node(place: Path) -> None:
     async with run_solo_node(place) as house:
         nothing = f"No row filter has removed any rows from the tables of {NORTH}.\n"
         assert (await run_cli(house, "withheld")).output.startswith(nothing)

@@ -65,7 +65,7 @@ def found(place: Path, homes: dict[str, NodeDirectory]) -> Any:
 
 
 @pytest.mark.slow
-def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
+def test_misspelled_member_is_reported_by_every_relevant_command(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     policy = write(place, "clinic-nord.example/**")
@@ -90,7 +90,7 @@ def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
     assert f"{policy}:3:1: warning: assets[0].pattern: {MISSPELT}" in published
 
 
-def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_lint_without_members_suggests_card_option(place: Path, homes: dict[str, NodeDirectory]) -> None:
     policy = write(place, "clinic-nord.example/**", "*/**", "*/patients", "visits")
     bare = run_comity("policy", "lint", policy, "--json").json
     assert [each["code"] for each in bare["names"]] == ["pattern_behind", "pattern_unmatched"]
@@ -102,9 +102,7 @@ def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict
     )
 
 
-def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(
-    place: Path, homes: dict[str, NodeDirectory]
-) -> None:
+def test_pattern_close_to_known_asset_gets_suggestion(place: Path, homes: dict[str, NodeDirectory]) -> None:
     known = [f"{NORTH}/{path}" for path in ("visits", "patients", "reports/daily", "orders_2025", "marts/a")]
 
     def meant(*patterns: str) -> list[str]:
@@ -124,7 +122,7 @@ def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(
     assert "did you mean" not in run_comity("policy", "lint", write(place, "*/monthly*"), status=2).errors
 
 
-async def test_policies_are_compared_with_the_assets_of_the_node(
+async def test_policy_is_checked_against_assets_known_to_node(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (place / "site").mkdir()
@@ -143,7 +141,7 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
 
 
 @pytest.mark.slow
-def test_members_that_come_and_assets_that_will_be_are_no_mistake(
+def test_no_warning_for_incoming_members_or_future_assets(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     policy = write(place, f"{NORTH}/raw/**", "*/later", f"{SOUTH}/**", "*/**")
@@ -165,7 +163,7 @@ def test_members_that_come_and_assets_that_will_be_are_no_mistake(
     assert run_comity("coalition", "show", place / "more.toml", "--json").json["warnings"] == []
 
 
-def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
+def test_signers_are_warned_about_policy_that_refuses_everything(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     write(place, "*/**")
@@ -182,7 +180,7 @@ def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
 
 
 @pytest.mark.slow
-def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one(
+def test_sign_and_join_reject_second_coalition_with_same_name(
     place: Path, homes: dict[str, NodeDirectory]
 ) -> None:
     found(place, homes)
@@ -197,9 +195,7 @@ def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one
     assert (place / "co.toml").read_bytes() == before
 
 
-def test_an_owners_rules_are_held_against_what_is_in_force(
-    place: Path, homes: dict[str, NodeDirectory]
-) -> None:
+def test_owner_rules_are_linted_against_active_policy(place: Path, homes: dict[str, NodeDirectory]) -> None:
     write(place, "*/patients")
     found(place, homes)
     run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
@@ -222,7 +218,7 @@ def test_an_owners_rules_are_held_against_what_is_in_force(
     assert run_comity(*words).errors == ""
 
 
-async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> None:
+async def test_warns_about_repeated_withdrawal_and_unknown_member(place: Path) -> None:
     async with run_solo_node(place) as house:
 
         async def errors(*words: object) -> str:
@@ -238,7 +234,7 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
         assert await errors("credential", "list", "--member", NORTH) == ""
 
 
-async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> None:
+async def test_empty_list_reports_unknown_filter_value(place: Path) -> None:
     async with run_solo_node(place) as house:
         for words, message in {
             ("decision", "list", "--class", "helth"): "did you mean health?",
@@ -260,7 +256,7 @@ async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> Non
         assert output == "No intents.\nThe list is filtered by --since 2026-01-31 --outcome refuse.\n"
 
 
-def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
+def test_cedar_file_can_be_linted_but_not_read_as_policy(place: Path) -> None:
     rules = place / "own.cedar"
     rules.write_text(
         '@id("small") @mode("restrict") @reason("few") @obliges("min_group_rows(rows=3)")\n'
@@ -275,14 +271,14 @@ def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
         read_policy(rules)
 
 
-def test_our_own_policies_are_clean(place: Path) -> None:
+def test_template_and_demo_policies_pass_strict_lint(place: Path) -> None:
     run_comity("policy", "template", place / "site")
     for folder in (ROOT / "scripts/demo_main/site", place / "site"):
         words = ("policy", "lint", folder / "policy.toml", "--taxonomy", folder / "taxonomy.toml", "--strict")
         assert "0 errors, 0 warnings." in run_comity(*words).output
 
 
-def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_draft_warns_about_newly_shared_assets(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "comity.node.cli.membership.draft_consequences.describe_newly_shared_assets", lambda *_: ["Shared."]
     )
@@ -292,7 +288,7 @@ def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.M
     assert "Shared." in run_comity(*words, "--out", place / "next.toml").output
 
 
-def test_a_signer_sees_the_changed_ways_of_a_purpose(capsys) -> None:
+def test_diff_shows_changed_execution_modes_of_purpose(capsys) -> None:
     before, after = ({"columns": [], "ways": [way]} for way in ("dry_run", "staged"))
     change = {"what": "purpose", "name": "study", "change": "changed", "before": before, "after": after}
     print_draft_changes(Console(), [change], 0)

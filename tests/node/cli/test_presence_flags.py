@@ -10,7 +10,7 @@ from warehouse_clinic import open_step
 
 
 @pytest.mark.slow
-def test_the_review_exempts_only_boolean_flags_and_they_are_still_searched():
+def test_review_exempts_only_boolean_flags_and_values_are_still_scanned():
     names = '[column_classes]\npersonal = ["*email", "*diagnosis", "has_phone"]\n'
     entries = {"*/flags": 'outgoing\nkeep = ["days", "has_email"]', "*/**": "internal"}
     text = 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=names)

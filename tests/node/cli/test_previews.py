@@ -20,7 +20,7 @@ async def typed(house: InProcessNode, *words: object, status: int = 0) -> Comman
     return await run_cli(house, "preview", *words, status=status)
 
 
-async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Path) -> None:
+async def test_accept_rejects_empty_unmaterialized_unmeasured_or_ended_preview(place: Path) -> None:
     async with run_solo_node(place) as house:
         assert "no steps have been submitted" in (await typed(house, "accept", "pr-1", status=2)).errors
         begin = ("start", "pr-1", "--class", "data-steward", "--asset", "**", "--json")
@@ -44,7 +44,7 @@ async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Pat
         assert "did you mean data-steward?" in said.errors
 
 
-async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
+async def test_ending_preview_cleans_up_only_its_own_resources(place: Path) -> None:
     async with run_solo_node(place) as house:
         for name in ("pr-1", "pr-2"):
             await typed(house, "start", name, "--class", "data-steward")
@@ -85,7 +85,7 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
         assert "does not exist" in (await typed(house, "end", "pr-2", "--folder", own / "x", status=2)).errors
 
 
-async def test_a_preview_in_which_a_check_failed_has_not_passed(place: Path) -> None:
+async def test_accept_rejects_preview_with_failed_check(place: Path) -> None:
     async with run_solo_node(place) as house:
         await typed(house, "start", "pr-1", "--class", "data-steward")
         answer = await submit_step(house, build_step_request("plain/a", credential="preview/pr-1"))

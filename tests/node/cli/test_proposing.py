@@ -35,7 +35,7 @@ async def run(house: InProcessNode, *words: object, status: int = 0) -> CommandR
     return await trio.to_thread.run_sync(lambda: run_comity(*words, status=status))
 
 
-async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(place: Path) -> None:
+async def test_reproposing_draft_extends_deadline_but_never_shortens_it(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         file = place / "leave.toml"
@@ -65,7 +65,7 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
 
 
 @pytest.mark.slow
-async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_that_sign(place: Path) -> None:
+async def test_leave_lists_assets_needing_departing_members_consent_to_both_sides(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         await publish_automation_credential(south)
@@ -85,7 +85,7 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
         assert f"Its consent is required to use 1 of your assets: {SOUTH}/plain/b." in signed
 
 
-async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning(place: Path) -> None:
+async def test_withdrawn_draft_cannot_be_reproposed_and_signing_it_warns(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         file = place / "leave.toml"
@@ -108,7 +108,7 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
 
 
 @pytest.mark.slow
-async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member(
+async def test_competing_draft_is_rejected_without_ballots(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of both would have signed its own draft, and nobody signs two."""
@@ -147,12 +147,12 @@ class Departing:
         }
 
 
-def test_open_intents_are_named_with_the_member_whose_consent_they_lose() -> None:
+def test_departure_reports_open_intents_needing_departing_members_consent() -> None:
     said = _describe_departure_effects(cast(Any, Departing()), SOUTH)
     assert said[-1].startswith(f"Consent from {SOUTH} is required for the inputs of 1 of your open intents.")
 
 
-def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
+def test_new_member_signatures_are_listed_separately_from_quorum() -> None:
     said: Any = {
         **dict.fromkeys(("epoch", "drafted", "until"), 4),
         **dict.fromkeys(("reason", "draft"), ""),
@@ -178,7 +178,7 @@ def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
     assert "New members must also sign. Waiting for: new.example." in captured.get()
 
 
-def test_the_file_of_a_proposal_that_is_over_is_missed_with_the_reason(place: Path) -> None:
+def test_missing_proposal_file_error_explains_proposal_is_closed(place: Path) -> None:
     home = create_member(place, NORTH)
     over = home.proposals / "0f2eff000b991ce5.toml"
     for words in (("show", over), ("sign", over, "--yes")):
@@ -186,7 +186,7 @@ def test_the_file_of_a_proposal_that_is_over_is_missed_with_the_reason(place: Pa
         assert "This proposal is no longer open" in said
 
 
-def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(place: Path) -> None:
+def test_proposing_fully_signed_file_suggests_join(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     site, following = place / "site", place / "next.toml"
     run_comity("policy", "template", site)
@@ -199,7 +199,7 @@ def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(plac
     assert "does not contain a draft. Create one" in said
 
 
-def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
+def test_proposal_lists_changed_rules_and_assets() -> None:
     world = MemoryCoalition()
     core = create_standalone_core(world, NORTH)
     before = core.record_set.epoch.body
@@ -238,7 +238,7 @@ def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
     assert change["message"] == f'the policies change: asset "{name}/*/patients", rule {name}/more'
 
 
-def test_members_whose_nodes_a_ballot_waits_for_are_named() -> None:
+def test_lists_members_that_ballot_is_waiting_for() -> None:
     world = MemoryCoalition(ballots=True)
     holdings, body = world[NORTH].holdings, Prepare(NO_SALT, world.genesis.id, 0, sha256(b"X"))
     awaited = []

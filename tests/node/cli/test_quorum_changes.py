@@ -55,7 +55,7 @@ def sign(member: OrganizationProcess, copy: Path | None = None) -> None:
     assert member.run_command("coalition", "sign", copy or file, "--yes")["node_told"]
 
 
-def test_a_coalition_goes_on_without_a_silent_member(
+def test_quorum_changes_coalition_without_unresponsive_member(
     members: dict[str, OrganizationProcess], tmp_path: Path
 ) -> None:
     north, south, institute, board = (members[name] for name in (NORTH, SOUTH, INSTITUTE, BOARD))

@@ -92,7 +92,7 @@ def renewed(member, *words, status=0):
     return {row["name"]: row for row in rows if row["done"]}
 
 
-def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewal(north, clock):
+def test_node_credential_expires_with_certificate_before_and_after_renewal(north, clock):
     def ends():
         return {ending.kind: ending.ends for ending in north.reader().list_expiring_items()}
 
@@ -107,7 +107,7 @@ def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewa
     assert north.make("table")
 
 
-def test_a_stopped_node_is_renewed_after_its_end(here, north, clock):
+def test_stopped_node_can_be_renewed_after_expiry(here, north, clock):
     north.stop()
     clock.day = 500
     assert "comity renew" in north.run_for_output("node", "doctor", status=1)
@@ -118,7 +118,7 @@ def test_a_stopped_node_is_renewed_after_its_end(here, north, clock):
     assert north.make("table")
 
 
-def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(north, clock):
+def test_expired_credential_is_reported_everywhere_until_renewed(north, clock):
     north.comity("credential", "issue", *AUTOMATION, "--days", "400")
     clock.day = 350
     renewed(north)
@@ -136,7 +136,7 @@ def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(nort
     assert north.step("table").warnings == []
 
 
-def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
+def test_other_items_are_renewed_only_if_specified_and_keep_their_terms(north, clock):
     first, _ = person(north, "officer/1", "--action", "approve", "--asset", "a/**", "--days", "60")
     person(north, "officer/2", "--days", "3")
     north.comity("waive", "--asset", "result")
@@ -161,7 +161,7 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     assert [row["state"] for row in north.reader().list_transitions()] == ["expired"]
 
 
-def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_coalition(here, north, clock):
+def test_revoked_item_is_not_renewed_via_predecessor_or_other_coalition(here, north, clock):
     here.create_coalition("study", [north, here.member(INSTITUTE)], build_policy_toml({"*/shared": "shared"}))
     home, study = ("--coalition", "home"), ("--coalition", "study")
     north.comity("credential", "revoke", person(north, "officer/1", *home)[0])
@@ -185,7 +185,7 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     assert problems(north) == {}
 
 
-def test_the_file_of_a_renewed_credential_still_revokes_its_holder(north, clock, tmp_path):
+def test_revoking_original_credential_file_also_revokes_its_renewals(north, clock, tmp_path):
     person(north, "officer/1", "--out", tmp_path / "credential", "--publish")
     for clock.day in (100, 180):
         renewed(north, "officer/1")
@@ -196,7 +196,7 @@ def test_the_file_of_a_renewed_credential_still_revokes_its_holder(north, clock,
 
 
 @pytest.mark.parametrize("revoked", ["renewed", "issued"])
-def test_a_credential_that_is_issued_again_is_revoked_separately(north, clock, revoked):
+def test_reissued_credential_is_revoked_separately(north, clock, revoked):
     ids = {"first": person(north, "officer/1")[0]}
     clock.day = 80
     ids["renewed"] = renewed(north, "officer/1")["officer/1"]["successor"]
@@ -207,7 +207,7 @@ def test_a_credential_that_is_issued_again_is_revoked_separately(north, clock, r
     assert set(left) == set(ids.values()) - gone
 
 
-def test_a_consent_keeps_its_rules_and_each_class_its_days(north, clock, tmp_path):
+def test_renewed_consent_keeps_rules_and_per_class_durations(north, clock, tmp_path):
     (tmp_path / "own.cedar").write_text(BASE)
     consents = ("--consent", "internal=standing:60", "--consent", "*=standing:200", "--consent", "other=live")
     north.comity("owner-policy", "publish", *consents, "--rules", tmp_path / "own.cedar")
@@ -220,7 +220,7 @@ def test_a_consent_keeps_its_rules_and_each_class_its_days(north, clock, tmp_pat
     assert (body["rules"], len(body["consents"])) == (BASE, 3)
 
 
-def test_a_delegation_needs_the_delegators_key(north, clock):
+def test_renewing_delegated_credential_requires_delegator_key(north, clock):
     above, key = person(north, "analyst/1", "--delegations", "1")
     _, other = person(north, "agent/1", "--under", above, "--key", key, kind="agent")
     clock.day = 95
@@ -233,7 +233,7 @@ def test_a_delegation_needs_the_delegators_key(north, clock):
     assert problems(north) == {}
 
 
-def test_after_a_restore_only_the_nodes_own_are_renewed(here, north, clock):
+def test_unconfirmed_restore_renews_only_node_certificate_and_credential(here, north, clock):
     person(north, "officer/1")
     north.comity("owner-policy", "publish", "--consent", "*=standing:90")
     restore_node(here, north, back_up_node(north))
@@ -244,7 +244,7 @@ def test_after_a_restore_only_the_nodes_own_are_renewed(here, north, clock):
     assert set(renewed(north, "all")) == {"officer/1", "*"}
 
 
-def test_a_renewal_by_a_clock_that_was_ahead_does_no_harm(here, north, clock):
+def test_node_works_after_renewal_with_clock_set_ahead(here, north, clock):
     clock.day = 700
     renewed(north)
     clock.day = 1
@@ -254,7 +254,7 @@ def test_a_renewal_by_a_clock_that_was_ahead_does_no_harm(here, north, clock):
     assert len(renewed(north)) == 2
 
 
-def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north, clock, tmp_path):
+def test_work_spanning_renewal_verifies_in_bundle_and_report(here, north, clock, tmp_path):
     institute = here.member(INSTITUTE)
     here.create_coalition(
         "study", [north, institute], build_policy_toml({"*/shared": "shared", "*/result": "shared"})
@@ -276,7 +276,7 @@ def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north
     run_comity("verify", tmp_path / "report", "--require", "enforced,whole")
 
 
-def test_data_that_were_sealed_before_a_renewal_open_after_it(here, clock):
+def test_data_sealed_before_renewal_is_readable_afterward(here, clock):
     study = create_sealed_study(here)
     study.release(1)
     clock.day = 350
@@ -309,7 +309,7 @@ app(["renew", "--yes", "--home", sys.argv[3]])
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-def test_a_second_run_finishes_a_renewal_that_was_killed(here, north, clock, is_running):
+def test_rerun_completes_killed_renewal(here, north, clock, is_running):
     north.comity("owner-policy", "publish", "--consent", "*=standing:365")
     for writes in range(10):
         clock.day += 350
@@ -331,7 +331,7 @@ def test_a_second_run_finishes_a_renewal_that_was_killed(here, north, clock, is_
     assert (status, writes) == (0, 4 if is_running else 1)
 
 
-def test_a_named_credential_stands_for_its_renewal(north, clock):
+def test_specified_credential_id_resolves_to_its_renewal(north, clock):
     named = north.comity("credential", "issue", *AUTOMATION, "--days", "400")["record"]
     clock.day = 350
     renewed(north)
@@ -342,7 +342,7 @@ def test_a_named_credential_stands_for_its_renewal(north, clock):
     assert north.make("table", credential=named)
 
 
-def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
+def test_webhook_and_metrics_report_same_problem_as_status(here, north):
     issue_worker_token(
         NodeDirectory(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S
     )
@@ -356,7 +356,7 @@ def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
     )
 
 
-def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():
+def test_webhook_reports_expiry_immediately_and_outages_only_if_lasting():
     ended, away = ({"check": check, "about": ""} for check in ("credentials", "peer"))
     changes = HealthChangeDetector()
     looks = [

@@ -44,7 +44,7 @@ def drafted(home: NodeDirectory, at: int, *newcomers: Card) -> CoalitionFile:
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
 @pytest.mark.mostly_slow(3)
-def test_data_made_since_a_slow_draft_is_named(
+def test_commands_warn_about_data_written_since_old_draft(
     place: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:
     now = int(time.time())
@@ -67,7 +67,7 @@ def test_data_made_since_a_slow_draft_is_named(
 
 
 @pytest.mark.slow
-async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
+async def test_data_written_since_old_draft_remains_readable_and_usable_as_input(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = int(time.time())

@@ -38,7 +38,7 @@ def make(home: Path, key: Path) -> str:
         north.kill()
 
 
-def test_lineage_is_carried_as_foreign(place: Path) -> None:
+def test_successor_links_previous_coalition_lineage_as_foreign(place: Path) -> None:
     old = create_coalition(place, (NORTH,), policy=build_policy_body(purposes=(Purpose("study"),)))[
         NORTH
     ].path

@@ -38,7 +38,7 @@ def printed(member: str) -> str:
     return captured.get()
 
 
-def test_a_held_intent_names_who_gave_no_vote_and_why() -> None:
+def test_held_intent_lists_members_that_did_not_vote_and_why() -> None:
     text = printed(NORTH)
     assert f"no response from: {SOUTH}\n" in text
     assert f"did not vote: {INSTITUTE} (starting)\n" in text
@@ -46,7 +46,7 @@ def test_a_held_intent_names_who_gave_no_vote_and_why() -> None:
     assert "resumes automatically" in text
 
 
-def test_an_entry_says_whose_it_is_and_what_it_would_make() -> None:
+def test_entry_shows_requester_and_outputs() -> None:
     text = printed(NORTH)
     assert text.startswith("plain/a generation 2: held since 2027-01-15T08:00")
     assert f"intent {ROW['intent']}\n" in text
@@ -57,13 +57,13 @@ def test_an_entry_says_whose_it_is_and_what_it_would_make() -> None:
     assert "unlike" not in text
 
 
-def test_a_partners_intent_says_nothing_of_its_voters() -> None:
+def test_partner_intent_omits_voter_details() -> None:
     text = printed(SOUTH)
     assert "no response from" not in text
     assert "did not vote" not in text
 
 
-def test_assets_are_told_apart_although_their_names_have_spaces() -> None:
+def test_asset_list_is_unambiguous_when_names_contain_spaces() -> None:
     rows: list[Any] = [
         {"asset": f"{NORTH}/{name}", "partitions": parts, "generations": [1], "items": len(parts)}
         for name, parts in (("daily trips", [""]), ("b", ["x", "y"]))

@@ -66,7 +66,7 @@ def client(home: Path) -> NodeClient:
     return NodeClient.from_directory(home, timeout_s=5.0)
 
 
-def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClient) -> None:
+def test_requests_arrive_intact_and_responses_are_typed(node: FakeNode, client: NodeClient) -> None:
     answer = client.submit_step(FORM)
     assert node.steps == [FORM]
     assert answer.outcome == "execute"
@@ -79,7 +79,7 @@ def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClie
 
 
 @pytest.mark.slow
-def test_importing_the_client_costs_neither_dagster_nor_the_nodes_server() -> None:
+def test_importing_client_loads_neither_dagster_nor_server_modules() -> None:
     script = (
         "import sys, comity.node.client;"
         "heavy = {'dagster', 'trio', 'starlette', 'libp2p', 'pandas', 'pyarrow', 'asyncio'};"
@@ -89,7 +89,7 @@ def test_importing_the_client_costs_neither_dagster_nor_the_nodes_server() -> No
     assert done.stdout.strip() == "[]"
 
 
-def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeClient) -> None:
+def test_node_not_running_error_suggests_start_command(home: Path, client: NodeClient) -> None:
     with pytest.raises(NodeNotRunningError) as raised:
         client.submit_step(FORM)
     assert str(home / "node.sock") in raised.value.message
@@ -105,7 +105,7 @@ def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeC
         client.submit_step(FORM)
 
 
-def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: NodeClient) -> None:
+def test_starting_node_is_not_reported_as_stopped(home: Path, client: NodeClient) -> None:
     script = (
         "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import acquire_process_lock;"
         "hold_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
@@ -122,7 +122,7 @@ def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: N
         client.submit_step(FORM)
 
 
-def test_a_wrong_token_is_told_from_everything_else(node: FakeNode) -> None:
+def test_wrong_token_raises_specific_error_without_revealing_token(node: FakeNode) -> None:
     with pytest.raises(InvalidTokenError) as raised:
         NodeClient(node.socket, "4711-token").submit_step(FORM)
     assert "Reload it" in raised.value.hint
@@ -130,12 +130,12 @@ def test_a_wrong_token_is_told_from_everything_else(node: FakeNode) -> None:
 
 
 @pytest.mark.parametrize("token", ["", "two words", "line\nbreak", "ümlaut"])
-def test_a_token_is_one_word_and_cannot_smuggle_a_header(home: Path, token: str) -> None:
+def test_rejects_malformed_token_to_prevent_header_injection(home: Path, token: str) -> None:
     with pytest.raises(ConfigError):
         NodeClient(home / "node.sock", token)
 
 
-def test_the_token_is_not_shown(home: Path) -> None:
+def test_repr_omits_token(home: Path) -> None:
     assert "secret-token" not in repr(NodeClient(home / "node.sock", "secret-token"))
 
 
@@ -154,7 +154,7 @@ def test_the_token_is_not_shown(home: Path) -> None:
         (418, "", InvalidResponseError),
     ],
 )
-def test_each_problem_has_its_error(
+def test_each_error_response_maps_to_its_exception_class(
     node: FakeNode, client: NodeClient, status: int, code: str, kind: type[NodeError]
 ) -> None:
     def fails(form: StepRequest) -> StepResponse:
@@ -168,7 +168,7 @@ def test_each_problem_has_its_error(
     assert str(raised.value) == "What went wrong. What to do."
 
 
-def test_a_problem_without_a_form_still_has_an_error(node: FakeNode, client: NodeClient) -> None:
+def test_non_json_error_response_raises_node_fault(node: FakeNode, client: NodeClient) -> None:
     node.status, node.raw = 502, b"<html>"
     with pytest.raises(NodeFaultError, match="status 502"):
         client.submit_step(FORM)
@@ -190,7 +190,7 @@ def test_a_problem_without_a_form_still_has_an_error(node: FakeNode, client: Nod
         b'{"intent": "aa", "outcome": "execute", "outputs": [{"asset": "a"}]}',
     ],
 )
-def test_an_answer_that_is_not_the_promised_form_is_an_error(
+def test_rejects_response_that_does_not_match_schema(
     node: FakeNode, client: NodeClient, answer: bytes
 ) -> None:
     node.raw = answer
@@ -198,12 +198,14 @@ def test_an_answer_that_is_not_the_promised_form_is_an_error(
         client.submit_step(FORM)
 
 
-def test_what_is_unknown_in_an_answer_is_ignored(node: FakeNode, client: NodeClient) -> None:
+def test_unknown_response_fields_are_ignored(node: FakeNode, client: NodeClient) -> None:
     node.raw = b'{"intent": "aa", "outcome": "held", "from_a_later_version": [1, 2.5, null]}'
     assert client.submit_step(FORM) == StepResponse("aa", "held")
 
 
-def test_an_answer_has_a_bound(node: FakeNode, client: NodeClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_oversized_response(
+    node: FakeNode, client: NodeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node.raw = msgspec.json.encode(["x" * 1_000])
     assert client.get_status() == ["x" * 1_000]
     monkeypatch.setattr(NodeClient._request_bytes, "__defaults__", (0.0, 1_003, None))
@@ -229,7 +231,7 @@ def serve(path: Path, behave: Callable[[socket.socket], None]) -> threading.Thre
 
 
 @pytest.mark.slow
-def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
+def test_times_out_when_node_never_responds(home: Path) -> None:
     released = threading.Event()
     thread = serve(home / "node.sock", lambda _: released.wait(30.0))
     try:
@@ -249,7 +251,7 @@ def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
         (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200, InvalidResponseError),
     ],
 )
-def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind: type[NodeError]) -> None:
+def test_malformed_http_response_raises_typed_error(home: Path, answer: bytes, kind: type[NodeError]) -> None:
     def behave(connection: socket.socket) -> None:
         connection.recv(65_536)
         connection.sendall(answer)
@@ -262,13 +264,13 @@ def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind
         thread.join()
 
 
-def test_a_wait_has_a_bound(client: NodeClient) -> None:
+def test_rejects_wait_time_out_of_range(client: NodeClient) -> None:
     for wait_s in (-1.0, 601.0, float("nan")):
         with pytest.raises(InvalidRequestError, match="must be between 0 and 600 s"):
             client.get_step("aa", wait_s=wait_s)
 
 
-def test_a_home_without_a_token_is_named(home: Path) -> None:
+def test_missing_or_invalid_token_file_raises_descriptive_error(home: Path) -> None:
     (home / "tokens" / "bridge").unlink()
     with pytest.raises(
         ConfigError, match=r"tokens/bridge: No such file or directory\. To create the token, start the node"
@@ -285,18 +287,18 @@ def test_a_home_without_a_token_is_named(home: Path) -> None:
         NodeClient.from_directory(home)
 
 
-def test_the_operators_token_reads_if_the_readers_is_lost(home: Path) -> None:
+def test_falls_back_to_operator_token_if_reader_token_is_missing(home: Path) -> None:
     (home / "tokens" / "operator").write_text("token-of-the-operator", encoding="ascii")
     (home / "tokens" / "reader").unlink()
     assert NodeClient.from_directory(home, "reader")._token == "token-of-the-operator"
 
 
-def test_a_run_can_be_continued_by_hundreds_of_parts() -> None:
+def test_run_supports_hundreds_of_continuations() -> None:
     assert is_continuation(compute_continuation_id("run", 999), "run")
     assert not is_continuation(compute_continuation_id("run", 999), "another")
 
 
-def test_ids_and_assets_stay_inside_of_their_path(node: FakeNode, client: NodeClient) -> None:
+def test_ids_are_escaped_in_url_paths(node: FakeNode, client: NodeClient) -> None:
     with pytest.raises(NotFoundError):
         client.get_intent("../records/a?b")
     node.otherwise = decide_execute
@@ -304,14 +306,14 @@ def test_ids_and_assets_stay_inside_of_their_path(node: FakeNode, client: NodeCl
     assert client.get_step(compute_fake_intent_id(FORM)).intent == compute_fake_intent_id(FORM)
 
 
-def test_more_callers_than_the_socket_queues_are_all_answered(node: FakeNode, client: NodeClient) -> None:
+def test_concurrent_calls_beyond_socket_backlog_all_succeed(node: FakeNode, client: NodeClient) -> None:
     with ThreadPoolExecutor(24) as threads:
         answers = list(threads.map(client.submit_step, [FORM] * 24))
     assert len(answers) == 24
     assert len({answer.intent for answer in answers}) == 1
 
 
-def test_errors_of_road_and_decision_have_one_root_and_no_other_parent() -> None:
+def test_all_client_errors_derive_from_node_error() -> None:
     assert issubclass(NodeError, ComityError)
     assert not issubclass(NodeError, TransportError)
     assert not issubclass(NotPermittedError, NodeUnreachableError)
@@ -319,7 +321,9 @@ def test_errors_of_road_and_decision_have_one_root_and_no_other_parent() -> None
     assert all(issubclass(getattr(client_module, name), NodeError) for name in named)
 
 
-def test_a_worker_is_not_told_to_make_a_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_is_not_advised_to_create_node_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(ConfigError, match="Create one with `comity node init`"):
         NodeClient.from_directory(tmp_path / "none")
     monkeypatch.setenv("COMITY_NODE", "https://node.example:8411")

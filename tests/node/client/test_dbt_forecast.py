@@ -64,7 +64,9 @@ select * from final
     ],
 )
 @pytest.mark.parametrize("dialect", ["duckdb", "postgres"])
-def test_sources_are_foreseen(code: str, sources: dict[str, str], dialect: str, *, complete: bool) -> None:
+def test_forecast_predicts_source_columns(
+    code: str, sources: dict[str, str], dialect: str, *, complete: bool
+) -> None:
     read = predict_column_sources(code, dialect)
     found = {
         name: "*" if "*" in each else " ".join(each)
@@ -73,7 +75,7 @@ def test_sources_are_foreseen(code: str, sources: dict[str, str], dialect: str, 
     assert (found, read.complete) == (sources, complete)
 
 
-def test_a_snapshot_has_the_sources_of_its_key_through_an_ephemeral_model() -> None:
+def test_snapshot_key_is_traced_through_ephemeral_model() -> None:
     inner = {"raw_code": "select lower(email) as login from p", "config": {"materialized": "ephemeral"}}
     outer = {
         "raw_code": "select * from {{ ref('inner') }}",

@@ -41,7 +41,7 @@ NODES = {
 SOURCES = {"source.shop.web.orders": node("source", "orders", source_name="web")}
 
 
-def test_tables_are_named_as_in_dagster() -> None:
+def test_table_names_and_parents_match_dagster_dbt() -> None:
     manifest = {"nodes": NODES, "sources": SOURCES}
     tables = {each.id: each for each in list_dbt_tables(manifest)}
     every = NODES | SOURCES
@@ -53,7 +53,7 @@ def test_tables_are_named_as_in_dagster() -> None:
     assert len(tables["model.shop.orders"].parents) == 2
 
 
-def test_a_model_reads_the_tables_of_its_functions() -> None:
+def test_model_parents_include_tables_read_by_its_functions() -> None:
     functions = {
         "function.shop.inner": node("function", "inner", "model.shop.orders"),
         "function.shop.outer": node("function", "outer", "function.shop.inner", "model.shop.between"),
@@ -68,7 +68,7 @@ def test_a_model_reads_the_tables_of_its_functions() -> None:
     assert {"model.shop.orders", *SOURCES} <= find_dbt_ancestors(manifest, ["function.shop.inner"])
 
 
-def test_metadata_and_contracts_are_read_from_either_place() -> None:
+def test_metadata_and_contracts_are_read_from_top_level_or_config() -> None:
     columns = {"id": {"meta": {"a": 1}}, "name": {"meta": {}, "config": {"meta": {"a": 2}}}, "plain": {}}
     orders = node("model", "orders", columns=columns, config={"contract": {"enforced": True}}, meta={"b": 3})
     (table,) = list_dbt_tables({"nodes": {"model.shop.orders": orders}, "sources": {}})
@@ -76,7 +76,7 @@ def test_metadata_and_contracts_are_read_from_either_place() -> None:
     assert table.columns == {"id": {"a": 1}, "name": {"a": 2}, "plain": {}}
 
 
-def test_other_files_of_dbt_are_refused() -> None:
+def test_rejects_dbt_artifacts_other_than_manifest() -> None:
     for other in ({"results": []}, {"nodes": {"model.shop.orders": {"stats": {}}}, "sources": {}}, None):
         with pytest.raises(ConfigError, match="Invalid dbt manifest"):
             list_dbt_tables(other)

@@ -72,18 +72,18 @@ def locations(*places: JobLocation) -> Answer:
 
 
 @pytest.mark.parametrize("url", ["127.0.0.1:3000", "ftp://x", "http://", "http://x?y", "http://x#y", ""])
-def test_what_is_no_address_of_a_webserver(url: str) -> None:
+def test_rejects_invalid_webserver_url(url: str) -> None:
     with pytest.raises(ConfigError, match="Invalid webserver URL"):
         Webserver(url)
 
 
-def test_nobody_listens() -> None:
+def test_unreachable_webserver_raises_orchestrator_error() -> None:
     (port,) = find_free_ports(1)
     with pytest.raises(OrchestratorError, match="Cannot reach the Dagster webserver"):
         Webserver(f"http://127.0.0.1:{port}").get_run_state("run")
 
 
-def test_a_job_is_found_where_it_is() -> None:
+def test_find_resolves_job_to_its_code_location() -> None:
     other = JobLocation("south", "__repository__", "study")
     with webserver(locations(PLACE)) as (web, asked):
         assert web.find("study") == PLACE
@@ -97,7 +97,7 @@ def test_a_job_is_found_where_it_is() -> None:
         assert web.find("study", location="south") == other
 
 
-def test_a_run_is_launched_with_its_assets_partition_and_tags() -> None:
+def test_launch_sends_assets_partition_and_tags() -> None:
     answer = data({"launchRun": {"__typename": "LaunchRunSuccess", "run": {"runId": "r-1"}}})
     with webserver(answer) as (web, asked):
         wanted = Launch(PLACE, ("a", "deep/b"), "mon", {"ops": {}}, {"team": "x"})
@@ -116,7 +116,7 @@ def test_a_run_is_launched_with_its_assets_partition_and_tags() -> None:
         ("north|east", ["default"], {}),
     ],
 )
-def test_a_function_is_told_its_key_in_each_dimension(
+def test_launch_tags_partition_key_for_each_dimension(
     partition: str, dimensions: list[str], expected: dict[str, str]
 ) -> None:
     def answer(body: dict[str, Any]) -> tuple[int, bytes]:
@@ -148,7 +148,7 @@ def assets(keys: Sequence[str] = (), /, **partitioned: bool) -> Answer:
     return answer
 
 
-def test_a_partition_is_only_for_what_has_some() -> None:
+def test_rejects_partition_for_unpartitioned_assets() -> None:
     with webserver(assets(a=False)) as (web, asked):
         with pytest.raises(ConfigError, match=r"not partitioned: x/a\. Launch them without --partition"):
             web.require_partition(PLACE, "mon", ["x/a"])
@@ -162,7 +162,7 @@ def test_a_partition_is_only_for_what_has_some() -> None:
             web.require_partition(PLACE, "mon", ["x/a", "x/b"])
 
 
-def test_what_is_made_by_partition_is_launched_for_one_that_there_is() -> None:
+def test_partitioned_asset_requires_existing_partition() -> None:
     months = [f"2026-{month:02}" for month in range(1, 13)]
     with webserver(assets(months, a=False, b=True)) as (web, _):
         last = r"Latest partitions \(12 in total\): 2026-08, 2026-09, 2026-10, 2026-11, 2026-12\.$"
@@ -196,7 +196,7 @@ def launch_words(place: Path) -> tuple[object, ...]:
 
 
 @pytest.mark.slow
-def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
+def test_run_still_held_after_wait_exits_with_status_75() -> None:
     """As with `comity exec`: 75 for what is not decided yet, 1 for what came to nothing."""
     listed = {"name": PLACE.repository, "location": {"name": PLACE.location}, "jobs": [{"name": PLACE.job}]}
     said: dict[str, Any] = {
@@ -213,7 +213,7 @@ def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
         run_comity(*words, "--url", f"http://127.0.0.1:{find_free_ports(1)[0]}", status=3)
 
 
-def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
+def test_documented_program_launches_run_with_ticket(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (program,) = [
@@ -249,7 +249,7 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
         (None, "no reason given$"),
     ],
 )
-def test_a_run_that_is_not_launched(said: Any, told: str) -> None:
+def test_failed_launch_raises_descriptive_error(said: Any, told: str) -> None:
     with webserver(data({"launchRun": said})) as (web, _), pytest.raises(OrchestratorError, match=told):
         web.launch(Launch(PLACE))
 
@@ -272,12 +272,12 @@ def test_a_run_that_is_not_launched(said: Any, told: str) -> None:
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_what_is_no_answer(status: int, body: bytes, told: str) -> None:
+def test_invalid_response_raises_orchestrator_error(status: int, body: bytes, told: str) -> None:
     with webserver(lambda _: (status, body)) as (web, _), pytest.raises(OrchestratorError, match=told):
         web.get_run_state("run")
 
 
-def test_a_redirect_to_a_login_is_shown_and_not_followed() -> None:
+def test_login_redirect_is_reported_and_not_followed() -> None:
     told = r"status 302: redirected to https://login.example/ \(if it requires a login or token"
     with webserver(lambda _: (302, b"")) as (web, asked), pytest.raises(OrchestratorError, match=told):
         web.get_run_state("run")
@@ -293,13 +293,15 @@ def test_a_redirect_to_a_login_is_shown_and_not_followed() -> None:
         ("http://x", {"A": "secret\u2026"}, "The header 'A' contains a character"),
     ],
 )
-def test_what_is_no_header(url: str, headers: dict[str, str], told: str) -> None:
+def test_rejects_invalid_headers_and_url_credentials_without_leaking_secrets(
+    url: str, headers: dict[str, str], told: str
+) -> None:
     with pytest.raises(ConfigError, match=told) as raised:
         Webserver(url, headers)
     assert "secret" not in str(raised.value)
 
 
-def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_headers_from_environment_are_merged_with_header_option(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_DAGSTER_HEADERS", "Dagster-Cloud-Api-Token: user:x\n\nauthorization: old\n")
     said = {"repositoriesOrError": {"nodes": []}}
     with create_short_temp_dir() as place, webserver(data(said)) as (web, asked):
@@ -312,7 +314,7 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
         assert "secret" not in str(failed)
 
 
-def test_an_answer_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_oversized_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RESPONSE_BYTES_MAX", 100)
     with (
         webserver(data("x" * 200)) as (web, _),
@@ -343,7 +345,7 @@ JSON = st.recursive(
 
 @pytest.mark.slow
 @given(value=st.fixed_dictionaries({"runOrError": JSON, "repositoriesOrError": JSON, "launchRun": JSON}))
-def test_whatever_a_webserver_says_is_an_error_in_words(
+def test_arbitrary_responses_raise_only_expected_errors(
     scripted: tuple[Webserver, list[Any]], value: Any
 ) -> None:
     web, script = scripted

@@ -38,13 +38,13 @@ from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environmen
         ("2001:db8::2", "2001:db8::1", True),
     ],
 )
-def test_a_proxy_serves_all_but_the_exceptions(exceptions: str, host: str, *, is_proxied: bool) -> None:
+def test_proxy_is_used_except_for_no_proxy_hosts(exceptions: str, host: str, *, is_proxied: bool) -> None:
     with use_proxy_environment("http://proxy.example:3128", NO_PROXY=exceptions):
         found = find_environment_proxy("https", host, 443)
         assert (found is not None) == is_proxied
 
 
-def test_a_proxy_is_named_as_for_other_programs() -> None:
+def test_proxy_is_read_from_standard_environment_variables() -> None:
     with use_proxy_environment("", ALL_PROXY="proxy.example"):
         assert str(find_environment_proxy("https", "dagster.example", 443)) == "proxy.example:80"
     with use_proxy_environment("http://proxy.example:1", https_proxy="http://[2001:db8::1]:2"):
@@ -94,7 +94,7 @@ def greeted(url: str) -> str:
         ("https://[2001:db8::1]:8443", "CONNECT [2001:db8::1]:8443 HTTP/1.1", "[2001:db8::1]:8443 / None"),
     ],
 )
-def test_an_https_server_is_reached_through_a_tunnel(
+def test_https_request_uses_connect_tunnel(
     server: http.server.ThreadingHTTPServer, tmp_path: Path, url: str, line: str, said: str
 ) -> None:
     trusted = enable_tls(server, tmp_path, "dagster.example", "2001:db8::1")
@@ -109,7 +109,7 @@ def test_an_https_server_is_reached_through_a_tunnel(
         assert mine.asked == [(line, f"Basic {who}")]
 
 
-def test_an_http_server_is_reached_through_the_proxy(server: http.server.ThreadingHTTPServer) -> None:
+def test_http_request_uses_proxy_except_for_loopback(server: http.server.ThreadingHTTPServer) -> None:
     places = {"dagster.example:3000": server.server_port}
     with serve_in_thread(server), run_proxy(places) as mine, use_proxy_environment(mine.url):
         assert greeted("http://dagster.example:3000/x").startswith("dagster.example:3000 /x")
@@ -118,13 +118,15 @@ def test_an_http_server_is_reached_through_the_proxy(server: http.server.Threadi
         assert len(mine.asked) == 1
 
 
-def test_a_proxy_that_refuses_is_named() -> None:
+def test_proxy_rejection_is_reported_with_status() -> None:
     refused = pytest.raises(OSError, match="the proxy returned 407 Proxy Authentication Required")
     with run_proxy({}, refuses=407) as mine, use_proxy_environment(mine.url), refused:
         greeted("https://dagster.example")
 
 
-def test_certificates_are_checked_alike_under_every_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_verification_is_consistent_across_python_versions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     usual = context.verify_flags
     context.verify_flags |= ssl.VERIFY_X509_STRICT

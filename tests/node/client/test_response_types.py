@@ -13,7 +13,7 @@ from response_types import READ_METHODS, find_type_mismatches
 
 
 @pytest.mark.slow
-async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path) -> None:
+async def test_responses_have_exactly_the_declared_fields(place: Path) -> None:
     async with run_solo_node(place) as house:
         wrong, made = await materialize_and_invalidate(house)
         await submit_step(house, build_step_request("pooled", run="run-3", wait_s=1))
@@ -51,7 +51,7 @@ async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path)
     }
 
 
-def test_a_field_too_many_or_too_few_is_found() -> None:
+def test_type_check_detects_extra_missing_and_mistyped_fields() -> None:
     row = {"id": "ab", "kind": "intent"}
     assert find_type_mismatches("ids", [row]) == []
     assert len(find_type_mismatches("ids", [row | {"more": 1}])) == 1

@@ -229,7 +229,7 @@ def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("sql", EXACT)
-def test_a_column_has_its_sources_and_no_others(database: duckdb.DuckDBPyConnection, sql: str) -> None:
+def test_traces_exact_sources_of_each_column(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     wanted = [{name.replace("o_W", "o W") for name in each.split()} for each in EXACT[sql].split(",")]
     assert sources_in(database, sql) == wanted
 
@@ -251,7 +251,7 @@ def test_ambiguous_struct_loses_no_source(database: duckdb.DuckDBPyConnection, s
 @pytest.mark.parametrize(
     "sql", [*TRICKY, *(form.format(item) for form, item in itertools.product(FORMS, ITEMS))]
 )
-def test_a_column_that_holds_a_marker_names_its_source(database: duckdb.DuckDBPyConnection, sql: str) -> None:
+def test_traced_sources_include_every_marker_in_result(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     sources_in(database, sql)
 
 
@@ -259,7 +259,7 @@ def test_a_column_that_holds_a_marker_names_its_source(database: duckdb.DuckDBPy
 @pytest.mark.parametrize(
     "sql", [each for each in EXACT if "on true" not in each and "current_user" not in each]
 )
-def test_a_forecast_without_tables_has_the_sources_of_renamed_columns(
+def test_forecast_without_schemas_traces_renamed_columns(
     database: duckdb.DuckDBPyConnection, sql: str
 ) -> None:
     forecast = trace_column_sources(sql, "duckdb")
@@ -273,7 +273,7 @@ def test_a_forecast_without_tables_has_the_sources_of_renamed_columns(
 @pytest.mark.parametrize(
     "sql", ["select 'never closed", "select 1; select 2", "(" * 2_000, "show tables", ""]
 )
-def test_a_text_that_cannot_be_read_has_all_columns(sql: str) -> None:
+def test_unparsable_sql_is_assumed_to_read_all_columns(sql: str) -> None:
     assert trace_column_sources(sql, "duckdb", lambda *_: ["a"], ["x"]).columns == [("x", {ALL_COLUMNS})]
 
 
@@ -282,6 +282,6 @@ def test_a_text_that_cannot_be_read_has_all_columns(sql: str) -> None:
     ("column", "sources"),
     [("upper(Email)", "EMAIL"), ("id + 1", "ID"), ("identifier('email')", "*"), ("$2", "*")],
 )
-def test_warehouses_have_the_same_sources(dialect: str, column: str, sources: str) -> None:
+def test_traces_sources_in_spark_and_snowflake_dialects(dialect: str, column: str, sources: str) -> None:
     sql = f"select * from (select {column} as x from s.patients) p"
     assert trace_column_sources(sql, dialect, lambda *_: ["ID", "EMAIL"], ["X"]).columns == [("X", {sources})]

@@ -102,7 +102,7 @@ STATES = {"gathering": GATHERING, "drafted": DRAFTED, "founded": FOUNDED, "succe
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_what_is_written_is_read(tmp_path: Path, state: str) -> None:
+def test_coalition_file_round_trips(tmp_path: Path, state: str) -> None:
     path = tmp_path / "coalition.toml"
     write_coalition_file(path, STATES["gathering"])
     write_coalition_file(path, STATES[state])
@@ -113,13 +113,13 @@ def test_what_is_written_is_read(tmp_path: Path, state: str) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o644
 
 
-def test_an_empty_file_gathers_candidates() -> None:
+def test_empty_file_round_trips_without_members_or_epochs() -> None:
     empty = CoalitionFile("lung", 0)
     assert parse_coalition_file(format_coalition_file(empty)) == empty
     assert (empty.coalition, empty.epochs, empty.members) == (None, (), ())
 
 
-def test_the_states_of_a_coalition() -> None:
+def test_properties_reflect_each_coalition_state() -> None:
     assert GATHERING.coalition is None
     assert (GATHERING.latest_epoch_or_draft, GATHERING.current_members) == (None, {})
     assert (DRAFTED.coalition, DRAFTED.current_members, DRAFTED.epochs) == (GENESIS.id, {}, ())
@@ -131,7 +131,7 @@ def test_the_states_of_a_coalition() -> None:
     assert [record.header.member for record in FOUNDED.get_records_by_kind("policy")] == [NORTH]
 
 
-def test_members_sign_a_draft_on_its_way_from_hand_to_hand() -> None:
+def test_draft_accumulates_signatures_across_round_trips() -> None:
     draft = parse_coalition_file(format_coalition_file(DRAFTED)).draft
     assert draft is not None
     body: Any = decode_body(draft)
@@ -145,7 +145,7 @@ def test_members_sign_a_draft_on_its_way_from_hand_to_hand() -> None:
     assert verify_epoch_chain(founded.epochs)[-1].id == GENESIS.id
 
 
-def test_roots_pin_the_newest_epoch_that_is_signed() -> None:
+def test_roots_pin_latest_signed_epoch() -> None:
     roots = SUCCEEDING.build_roots()
     assert (roots.coalition, roots.epoch_number, roots.epoch, roots.name) == (
         GENESIS.id,
@@ -159,7 +159,7 @@ def test_roots_pin_the_newest_epoch_that_is_signed() -> None:
             state.build_roots()
 
 
-def test_an_operator_may_write_addresses_as_people_do() -> None:
+def test_accepts_addresses_in_host_port_format() -> None:
     text = format_coalition_file(GATHERING).replace(f"/dns/{NORTH}/tcp/4001", "192.0.2.7:4001")
     assert parse_coalition_file(text).members[0].nodes[0].addresses == ("/ip4/192.0.2.7/tcp/4001",)
 
@@ -225,7 +225,7 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
         ("policy = [", "vote = [", "records.vote", "unknown key"),
     ],
 )
-def test_a_mistake_is_named_with_file_line_and_key(old: str, new: str, key: str, problem: str) -> None:
+def test_parse_error_includes_file_line_and_key(old: str, new: str, key: str, problem: str) -> None:
     text = format_coalition_file(FOUNDED)
     assert old in text
     text, name = text.replace(old, new, 1), key.rpartition(".")[2].removesuffix("[0]")
@@ -236,7 +236,7 @@ def test_a_mistake_is_named_with_file_line_and_key(old: str, new: str, key: str,
     assert problem in str(caught.value)
 
 
-def test_the_place_of_a_mistake_does_not_depend_on_the_order_of_members() -> None:
+def test_error_location_is_correct_when_members_are_reordered() -> None:
     text = format_coalition_file(FOUNDED)
     head, north, rest = text.split("\n[[members]]\n", 2)
     south, records = rest.split("\n[records]\n")
@@ -249,7 +249,7 @@ def test_the_place_of_a_mistake_does_not_depend_on_the_order_of_members() -> Non
         parse_coalition_file(broken, "c.toml")
 
 
-def test_a_record_that_was_changed_is_no_record() -> None:
+def test_rejects_corrupted_record() -> None:
     text = format_coalition_file(FOUNDED)
     start = text.index("policy = [") + 40
     for end in ((text[start] == "A" and "B") or "A", "!"):
@@ -283,14 +283,12 @@ def test_a_record_that_was_changed_is_no_record() -> None:
         ({"draft": build_dummy_record("epoch", coalition=None)}, "records"),
     ],
 )
-def test_parts_that_do_not_fit_are_refused_when_they_are_put_together(
-    change: dict[str, Any], key: str
-) -> None:
+def test_constructor_rejects_invalid_or_inconsistent_fields(change: dict[str, Any], key: str) -> None:
     with pytest.raises(ConfigError, match=f"^{key}: "):
         dataclasses.replace(DRAFTED, **change)
 
 
-def test_a_node_entry_is_checked() -> None:
+def test_rejects_invalid_node_entry() -> None:
     good = node_of(NORTH)
     wrongs: list[tuple[dict[str, Any], str]] = [
         ({"transport_key": b"short"}, "32 bytes"),
@@ -304,7 +302,7 @@ def test_a_node_entry_is_checked() -> None:
 
 
 @pytest.mark.slow
-def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
+def test_size_limit_applies_to_reading_and_writing(tmp_path: Path) -> None:
     path = tmp_path / "coalition.toml"
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="size limit of 8388608 bytes"):
@@ -316,7 +314,7 @@ def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @given(st.text(max_size=200))
-def test_any_text_is_a_coalition_file_or_a_config_error(text: str) -> None:
+def test_arbitrary_text_raises_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_coalition_file(text)
 
@@ -324,7 +322,7 @@ def test_any_text_is_a_coalition_file_or_a_config_error(text: str) -> None:
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("key", ["name", "made", "members", "records", "draft", "coalition", "epoch"])
 @pytest.mark.parametrize("value", ["3", "[3]", "{}", "[[]]", '"x"', "{ a = 1 }", "[{}]"])
-def test_a_value_of_the_wrong_kind_is_a_config_error(key: str, value: str) -> None:
+def test_value_of_wrong_type_raises_config_error(key: str, value: str) -> None:
     rest = {"name": '"lung"', "made": "2026-01-01T00:00:00Z"} | {key: value}
     text = "\n".join(f"{name} = {given}" for name, given in rest.items())
     if (key, value) in {("name", '"x"'), ("records", "{}")}:

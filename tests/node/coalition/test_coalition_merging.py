@@ -58,7 +58,7 @@ def signed_apart(homes: dict[str, NodeDirectory]) -> list[CoalitionFile]:
 
 
 @pytest.mark.slow
-def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str, NodeDirectory]) -> None:
+def test_copies_signed_in_parallel_merge_into_one_coalition(homes: dict[str, NodeDirectory]) -> None:
     apart = signed_apart(homes)
     merged = merge_copies(copies(*apart))
     _, standing = verify_coalition_file(merged)
@@ -80,7 +80,7 @@ def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str,
     )
 
 
-def test_one_copy_may_be_complete_already(homes: dict[str, NodeDirectory]) -> None:
+def test_merging_with_complete_copy_returns_complete_copy(homes: dict[str, NodeDirectory]) -> None:
     """A member that signed late hands in a draft of what the others have founded."""
     first, *others = signed_apart(homes)
     whole = merge_copies(copies(first, *others))
@@ -89,7 +89,7 @@ def test_one_copy_may_be_complete_already(homes: dict[str, NodeDirectory]) -> No
 
 
 @pytest.mark.slow
-def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, NodeDirectory]) -> None:
+def test_member_that_signs_two_copies_keeps_one_certificate(homes: dict[str, NodeDirectory]) -> None:
     """Two of one number would be rivals, and its node would have none."""
     file = draft_test_coalition(list(homes.values()))
     north, *others = homes.values()
@@ -135,7 +135,7 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirect
 
 
 @pytest.mark.slow
-def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_merges_signed_copies_of_next_epoch(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer = create_member(place, "uni.example")
     author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
@@ -152,7 +152,7 @@ def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Pa
 
 
 @pytest.mark.slow
-def test_a_newcomers_forged_certificate_is_found(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_detects_forged_invitee_certificate(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer, forger = create_member(place, "uni.example"), create_member(place / "forger", "uni.example")
     author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
@@ -164,14 +164,14 @@ def test_a_newcomers_forged_certificate_is_found(homes: dict[str, NodeDirectory]
 
 
 @pytest.mark.slow
-def test_a_foreign_coalition_is_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_files_from_different_coalitions_are_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
     foreign = read_coalition_file(create_coalition(place / "foreign", (NORTH,))[NORTH].coalition)
     with pytest.raises(ConfigError, match=r"copy-1.toml and copy-0.toml belong to different coalitions"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
 
 @pytest.mark.slow
-def test_a_copy_that_does_not_verify_is_named(homes: dict[str, NodeDirectory]) -> None:
+def test_error_identifies_copy_that_fails_verification(homes: dict[str, NodeDirectory]) -> None:
     good, bad, *_ = signed_apart(homes)
     assert bad.draft is not None
     forged = replace(bad, draft=add_signature(bad.draft, SigningKey.from_seed(bytes(32))))
@@ -179,7 +179,7 @@ def test_a_copy_that_does_not_verify_is_named(homes: dict[str, NodeDirectory]) -
         merge_copies(copies(good, forged))
 
 
-def test_a_file_without_an_epoch_is_named(homes: dict[str, NodeDirectory]) -> None:
+def test_error_identifies_file_without_epoch(homes: dict[str, NodeDirectory]) -> None:
     empty = CoalitionFile(name="study", made=NOW)
     with pytest.raises(ConfigError, match=r"copy-1.toml contains no epoch or draft"):
         merge_copies(copies(signed_apart(homes)[0], empty))
@@ -187,7 +187,7 @@ def test_a_file_without_an_epoch_is_named(homes: dict[str, NodeDirectory]) -> No
         merge_copies([])
 
 
-def test_one_name_with_two_keys_is_refused(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_rejects_node_name_with_conflicting_keys(homes: dict[str, NodeDirectory], place: Path) -> None:
     """A node whose keys were made anew between two signatures: its organization says which hold."""
     file = draft_test_coalition(list(homes.values()))
     again = create_member(place / "again", NORTH)
@@ -197,7 +197,7 @@ def test_one_name_with_two_keys_is_refused(homes: dict[str, NodeDirectory], plac
         merge_copies(copies(sign_coalition_file(file, homes[NORTH], NOW), other))
 
 
-def test_addresses_of_all_copies_are_kept(homes: dict[str, NodeDirectory]) -> None:
+def test_merge_keeps_addresses_from_all_copies(homes: dict[str, NodeDirectory]) -> None:
     file = sign_coalition_file(draft_test_coalition(list(homes.values())), homes[NORTH], NOW)
     moved = []
     for entry in file.members:
@@ -214,7 +214,7 @@ def test_addresses_of_all_copies_are_kept(homes: dict[str, NodeDirectory]) -> No
 
 
 @pytest.mark.slow
-def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_merge_command_combines_signed_copies(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft_test_coalition(list(homes.values()))
     paths = []
     for member, home in homes.items():
@@ -232,7 +232,7 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory]
 
 
 @pytest.mark.slow
-def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_unmergeable_input_exits_with_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
     one, other = place / "one.toml", place / "other.toml"
     write_coalition_file(one, draft_test_coalition(list(homes.values())))
     write_coalition_file(other, draft_test_coalition(list(homes.values()), quorum=4))
@@ -249,7 +249,7 @@ def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], plac
     assert one.read_bytes() == before
 
 
-def test_the_commits_of_one_member_are_no_rivals(place: Path) -> None:
+def test_multiple_commits_from_one_member_do_not_conflict(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     file = read_coalition_file(home.coalition)
     author = create_signing_context(home).load_organization_identity(None, file.coalition)

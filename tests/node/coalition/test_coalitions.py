@@ -79,7 +79,7 @@ def file(homes: dict[str, NodeDirectory]) -> CoalitionFile:
 # Homes and cards
 
 
-def test_a_home_holds_keys_tokens_settings_and_a_card(place: Path) -> None:
+def test_new_node_directory_contains_distinct_keys_tokens_and_card(place: Path) -> None:
     home = create_member(place, NORTH)
     card = read_card(home.card)
     assert (card.member, card.node) == (NORTH, f"spiffe://{NORTH}/node/n1")
@@ -92,7 +92,7 @@ def test_a_home_holds_keys_tokens_settings_and_a_card(place: Path) -> None:
         create_member(place, NORTH)
 
 
-def test_a_card_reads_back_as_it_was_written(place: Path) -> None:
+def test_card_round_trips(place: Path) -> None:
     home = create_member(place, NORTH, addresses=("node.north.example:4001", "192.0.2.7:4001"))
     card = read_node_card(home)
     assert card.addresses == ("/dns/node.north.example/tcp/4001", "/ip4/192.0.2.7/tcp/4001")
@@ -124,7 +124,7 @@ def test_a_card_reads_back_as_it_was_written(place: Path) -> None:
         ),
     ],
 )
-def test_a_wrong_card_names_file_and_key(place: Path, old: str, new: str, named: str) -> None:
+def test_invalid_card_error_includes_file_and_key(place: Path, old: str, new: str, named: str) -> None:
     home = create_member(place, NORTH)
     text = home.card.read_text()
     assert old in text
@@ -135,7 +135,7 @@ def test_a_wrong_card_names_file_and_key(place: Path, old: str, new: str, named:
     assert named in str(excinfo.value)
 
 
-def test_small_order_keys_are_not_read_from_a_card(place: Path) -> None:
+def test_rejects_small_order_key_in_card(place: Path) -> None:
     home = create_member(place, NORTH)
     identity = "01" + "00" * 31
     own = read_node_card(home).node_key.value.hex()
@@ -144,7 +144,7 @@ def test_small_order_keys_are_not_read_from_a_card(place: Path) -> None:
         read_card(home.card)
 
 
-def test_the_organizations_key_may_lie_elsewhere(place: Path) -> None:
+def test_organization_key_can_be_stored_outside_node_directory(place: Path) -> None:
     stick = place / "stick" / "organization.pem"
     stick.parent.mkdir()
     home = create_member(place, NORTH, organization_key=stick)
@@ -165,7 +165,7 @@ def test_the_organizations_key_may_lie_elsewhere(place: Path) -> None:
     assert card.organization_key == author.signer.public_key
 
 
-def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None:
+def test_encrypted_organization_key_requires_passphrase(place: Path) -> None:
     home = NodeDirectory(place / "north")
     create_node_directory(
         home, NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret"
@@ -177,7 +177,7 @@ def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None
         load_signing_identity(path, NORTH, passphrase=lambda _: b"guess")
 
 
-def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
+def test_invalid_settings_create_no_node_directory(place: Path) -> None:
     home = NodeDirectory(place / "north")
     for wrong in (
         NodeDirectoryOptions("Clinic North", "n1", "127.0.0.1:4001"),
@@ -191,7 +191,7 @@ def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
         assert not home.path.exists()
 
 
-def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
+def test_rejects_tokens_readable_by_others(place: Path) -> None:
     home = create_member(place, NORTH)
     home.get_token_path("reader").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
@@ -216,11 +216,11 @@ def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
         (13, "9 votes for a decision and tolerates 4 members"),
     ],
 )
-def test_faults_are_said_in_words(members: int, said: str) -> None:
+def test_describes_fault_tolerance_for_member_count(members: int, said: str) -> None:
     assert said in describe_fault_tolerance(members)
 
 
-def test_a_raised_quorum_is_said_too() -> None:
+def test_fault_tolerance_description_mentions_raised_quorum() -> None:
     said = describe_fault_tolerance(7, 6)
     assert "requires 6 votes instead of the default 5" in said
     assert (
@@ -230,7 +230,7 @@ def test_a_raised_quorum_is_said_too() -> None:
 
 
 @pytest.mark.slow
-def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirectory]) -> None:
+def test_coalition_is_created_once_all_members_sign(homes: dict[str, NodeDirectory]) -> None:
     drafter, *others = homes.values()
     file = sign_coalition_file(draft_test_coalition(list(homes.values())), drafter)
     for index, home in enumerate(others):
@@ -251,14 +251,14 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirect
 
 
 @pytest.mark.slow
-def test_signing_twice_is_signing_once(homes: dict[str, NodeDirectory]) -> None:
+def test_signing_is_idempotent(homes: dict[str, NodeDirectory]) -> None:
     first = homes[NORTH]
     once = sign_coalition_file(draft_test_coalition(list(homes.values())), first, NOW)
     assert format_coalition_file(sign_coalition_file(once, first, NOW + 60)) == format_coalition_file(once)
 
 
 @pytest.mark.slow
-def test_signatures_come_in_any_order(homes: dict[str, NodeDirectory]) -> None:
+def test_signing_order_does_not_affect_file(homes: dict[str, NodeDirectory]) -> None:
     file = draft_test_coalition(list(homes.values()))
     forth, back = file, file
     for member in FOUR_MEMBERS:
@@ -268,7 +268,7 @@ def test_signatures_come_in_any_order(homes: dict[str, NodeDirectory]) -> None:
     assert format_coalition_file(forth) == format_coalition_file(back)
 
 
-def test_a_stranger_signs_nothing(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_nonmember_and_impostor_cannot_sign_draft(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft_test_coalition(list(homes.values()))
     stranger = create_member(place, "stranger.example")
     with pytest.raises(ConfigError, match=r"is not a member in this draft\. The members are"):
@@ -279,7 +279,7 @@ def test_a_stranger_signs_nothing(homes: dict[str, NodeDirectory], place: Path) 
         sign_coalition_file(file, impostor)
 
 
-def test_a_changed_draft_is_another_coalition(homes: dict[str, NodeDirectory]) -> None:
+def test_changing_draft_changes_coalition_id(homes: dict[str, NodeDirectory]) -> None:
     """Whoever changes what was signed begins anew: the id of a coalition is that of its genesis."""
     one = draft_test_coalition(list(homes.values()))
     other = draft_test_coalition(list(homes.values()), quorum=4)
@@ -288,7 +288,7 @@ def test_a_changed_draft_is_another_coalition(homes: dict[str, NodeDirectory]) -
         replace(one, draft=other.draft)
 
 
-def test_a_drafter_is_a_member(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_drafter_must_be_member(homes: dict[str, NodeDirectory], place: Path) -> None:
     outsider = create_member(place, "stranger.example")
     author = create_signing_context(outsider).load_organization_identity(None, None)
     cards = [read_node_card(home) for home in homes.values()]
@@ -306,27 +306,27 @@ def test_a_drafter_is_a_member(homes: dict[str, NodeDirectory], place: Path) -> 
         ({"quorum": 5}, "quorum 5 for 4 members"),
     ],
 )
-def test_an_impossible_epoch_is_not_drafted(
+def test_draft_rejects_invalid_epoch_options(
     homes: dict[str, NodeDirectory], options: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
         draft_test_coalition(list(homes.values()), **options)
 
 
-def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, NodeDirectory]) -> None:
+def test_rejects_two_cards_from_same_organization(homes: dict[str, NodeDirectory]) -> None:
     card = read_node_card(homes[NORTH])
     with pytest.raises(ConfigError, match="More than one card"):
         require_distinct_members([card, card])
 
 
-def test_a_namespace_has_one_writer(place: Path) -> None:
+def test_rejects_namespace_assigned_to_two_members(place: Path) -> None:
     north = create_member(place, NORTH)
     south = create_member(place, SOUTH, namespaces=(NORTH,))
     with pytest.raises(ConfigError, match="assigned to two members"):
         draft_test_coalition([north, south])
 
 
-def test_policies_have_names_of_their_own(homes: dict[str, NodeDirectory]) -> None:
+def test_draft_requires_at_least_one_policy_and_unique_names(homes: dict[str, NodeDirectory]) -> None:
     author = create_signing_context(homes[NORTH]).load_organization_identity(None, None)
     cards = [read_node_card(home) for home in homes.values()]
     twice = [NamedPolicy("main", build_policy_body()), NamedPolicy("main", build_policy_body("// other\n"))]
@@ -339,7 +339,7 @@ def test_policies_have_names_of_their_own(homes: dict[str, NodeDirectory]) -> No
 # Joining
 
 
-def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) -> None:
+def test_join_rejects_card_that_does_not_match_coalition_file(file, homes, place: Path) -> None:
     outsider = create_member(place, "stranger.example")
     with pytest.raises(ConfigError, match="not a member in epoch 0"):
         require_joinable(file, read_node_card(outsider), NOW)
@@ -355,13 +355,13 @@ def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) 
         require_joinable(file, other_road, NOW)
 
 
-def test_joining_needs_a_right_clock(file, homes) -> None:
+def test_join_requires_correct_system_clock(file, homes) -> None:
     for wrong in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
         with pytest.raises(ConfigError, match=r"this machine's clock|the time on this machine"):
             require_joinable(file, read_node_card(homes[NORTH]), wrong)
 
 
-def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
+def test_join_rejects_file_missing_policy_or_taxonomy(file, homes) -> None:
     for kind in ("policy", "taxonomy"):
         less = replace(file, records=tuple(r for r in file.records if r.header.kind != kind))
         with pytest.raises(ConfigError, match="file is missing"):
@@ -369,7 +369,7 @@ def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
 
 
 @pytest.mark.slow
-def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> None:
+def test_policy_not_referenced_by_epoch_is_ignored(file, homes) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
     author = create_signing_context(homes[SOUTH]).load_organization_identity(None, file.coalition)
     own = author.create_presalted_record("policy", build_policy_body("// mine\n"), NOW, name="main", number=0)
@@ -381,7 +381,7 @@ def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> N
     assert [bundle.policy.rules for bundle in governance.policies] == [build_policy_body().rules]
 
 
-def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
+def test_join_rejects_evaluation_engine_that_coalition_does_not_accept(
     file, homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.coalition.file_verification.ENGINES", {bytes(32): Edition.SECOND})
@@ -393,7 +393,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 
 
 @pytest.mark.slow
-def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> None:
+def test_next_epoch_is_signed_by_existing_and_new_members(file, homes, place: Path) -> None:
     newcomer = create_member(place, "uni.example")
     author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, file.coalition)
     drafted = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
@@ -413,7 +413,7 @@ def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> No
         require_successor(grown, file)
 
 
-def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) -> None:
+def test_epoch_missing_existing_member_signature_is_invalid(file, homes, place: Path) -> None:
     newcomer = create_member(place, "uni.example")
     author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
     grown = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
@@ -427,7 +427,7 @@ def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) ->
         verify_coalition_file(forced)
 
 
-def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
+def test_next_epoch_replaces_policy_and_keeps_taxonomy(file, homes) -> None:
     author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
     changed = build_policy_body(build_policy_body().rules + "// changed\n")
     grown = draft_next_epoch(file, author, NOW, policies=[NamedPolicy("main", changed)])
@@ -440,7 +440,7 @@ def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
     assert decode_epoch(grown.epochs[1]).taxonomy == decode_epoch(grown.epochs[0]).taxonomy
 
 
-def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
+def test_policy_unreadable_by_older_nodes_requires_upgrade(
     homes: dict[str, NodeDirectory], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as released:
@@ -454,7 +454,7 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     assert draft_next_epoch(file, author, NOW, policies=policies, upgrade=True).draft is not None
 
 
-def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> None:
+def test_only_one_draft_can_be_pending(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft_test_coalition(list(homes.values()))
     author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
     card = read_node_card(create_member(place, "uni.example"))
@@ -469,7 +469,7 @@ def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> No
         draft_next_epoch(drafted, author, NOW, cards=[card])
 
 
-def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
+def test_signing_issues_new_certificate_near_expiry_or_for_new_key(file, homes) -> None:
     home = homes[NORTH]
     held = find_node_certificate(file.records, read_node_card(home).node, read_node_card(home).node_key)
     assert held is not None
@@ -497,7 +497,7 @@ def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
     assert find_node_certificate(rekeyed.records, card.node, card.node_key) is not None
 
 
-def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
+def test_different_coalition_cannot_replace_current_coalition(place: Path) -> None:
     one = create_coalition(place / "one", (NORTH, SOUTH))
     two = create_coalition(place / "two", (NORTH, SOUTH))
     held, other = (create_signing_context(homes[NORTH]).read_coalition_file() for homes in (one, two))
@@ -505,7 +505,7 @@ def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
         require_successor(held, other)
 
 
-def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDirectory]) -> None:
+def test_epoch_body_is_salted(homes: dict[str, NodeDirectory]) -> None:
     file = draft_test_coalition(
         list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=build_taxonomy_body().classes)
     )
@@ -516,7 +516,7 @@ def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDire
 # Time
 
 
-def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory]) -> None:
+def test_sign_rejects_epoch_that_starts_in_future(homes: dict[str, NodeDirectory]) -> None:
     """A drafter's fast clock would stop the coalition until then."""
     first, second, *_ = homes.values()
     file = draft_test_coalition(list(homes.values()))
@@ -532,7 +532,7 @@ def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory
     assert read_node_card(first).member not in list_missing_signers(signed)
 
 
-def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -> None:
+def test_draft_and_join_reject_epoch_that_starts_in_future(file, homes) -> None:
     """Its successor would have to begin later still."""
     home = homes[NORTH]
     started = decode_epoch(file.epochs[0]).started

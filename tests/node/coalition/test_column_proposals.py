@@ -39,29 +39,29 @@ def decision(name, kind="text", rows=1_000, distinct=20, **more):
         ({"kind": "boolean", "rows": 0, "distinct": 0}, "keep"),
     ],
 )
-def test_the_values_decide_if_the_name_says_nothing(shape, expected):
+def test_values_determine_proposal_if_name_is_uninformative(shape, expected):
     assert decision("x", **shape) == expected
 
 
 @pytest.mark.parametrize(
     "name", ["first_name", "Name", "buyer", "shipName", "created_by", "Vorname", "zip", "notes"]
 )
-def test_a_name_withholds_text_that_repeats(name):
+def test_personal_column_name_withholds_low_cardinality_text(name):
     assert decision(name) == "withhold"
 
 
 @pytest.mark.parametrize("name", ["ward", "product_name", "CountryName", "customer_segment", "email_status"])
-def test_labels_are_kept(name):
+def test_categorical_columns_are_kept(name):
     assert decision(name) == "keep"
 
 
-def test_some_names_count_for_numbers_and_times():
+def test_id_and_birth_date_names_withhold_integer_and_time_columns():
     assert decision("customer_id", "whole", digits=3) == decision("ID", "whole", digits=3) == "withhold"
     assert decision("born_on", "time") == "withhold"
     assert decision("customer", "fraction") == decision("born", "boolean") == "keep"
 
 
-def test_a_class_withholds_any_column():
+def test_column_classified_as_personal_is_withheld():
     assert propose_column_decisions("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
         "Smoker": ColumnProposal("withhold", "it is classified as personal")
     }

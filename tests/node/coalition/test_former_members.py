@@ -38,7 +38,7 @@ def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
     return finalize_draft_if_signed(replace(file, records=(*file.records, *commits)))
 
 
-def test_a_member_that_took_part_in_ballots_leaves_and_comes_back(place: Path) -> None:
+def test_member_that_voted_in_ballots_can_leave_and_rejoin(place: Path) -> None:
     homes = create_coalition(place)
     north, board = homes[NORTH], homes[BOARD]
     founded = create_signing_context(north).read_coalition_file()
@@ -55,7 +55,7 @@ def test_a_member_that_took_part_in_ballots_leaves_and_comes_back(place: Path) -
     assert verify_coalition_file(merge_coalition_files(founded, back))[0].epoch.number == 2
 
 
-def test_a_former_member_comes_back_with_a_node_that_was_made_anew(place: Path) -> None:
+def test_former_member_can_rejoin_with_new_node_key(place: Path) -> None:
     homes = create_coalition(place)
     north, board = homes[NORTH], homes[BOARD]
     file = create_signing_context(north).read_coalition_file()

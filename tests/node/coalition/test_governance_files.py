@@ -26,7 +26,7 @@ def site(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_the_templates_are_sound(site: Path) -> None:
+def test_templates_are_valid(site: Path) -> None:
     taxonomy = read_taxonomy(site / "taxonomy.toml")
     source = read_policy(site / "policy.toml")
     assert source.lint_rules(taxonomy) == ()
@@ -35,12 +35,12 @@ def test_the_templates_are_sound(site: Path) -> None:
     assert [rule.pattern for rule in source.policy.assets] == ["*/patients", "*/released"]
 
 
-def test_every_reading_has_a_salt_of_its_own(site: Path) -> None:
+def test_each_read_generates_new_salt(site: Path) -> None:
     assert read_taxonomy(site / "taxonomy.toml").salt != read_taxonomy(site / "taxonomy.toml").salt
     assert read_policy(site / "policy.toml").policy.salt != read_policy(site / "policy.toml").policy.salt
 
 
-def test_columns_keep_their_order_in_either_form(site: Path) -> None:
+def test_column_order_is_preserved_in_table_and_list_syntax(site: Path) -> None:
     wanted = (ColumnClass("z.col", "plain"), ColumnClass("a", "quasi_identifier"))
     table = '{ "z.col" = "plain", a = "quasi_identifier" }'
     listed = '[{ name = "z.col", column_class = "plain" }, { name = "a", column_class = "quasi_identifier" }]'
@@ -51,7 +51,7 @@ def test_columns_keep_their_order_in_either_form(site: Path) -> None:
         assert read_policy(site / "policy.toml").policy.assets == (AssetRule("*/x", "x", wanted),)
 
 
-def test_releases_are_read_and_doubtful_ones_are_named(site: Path) -> None:
+def test_parses_releases_and_warns_about_suspicious_entries(site: Path) -> None:
     text = """[[releases]]
 data_class = "health"
 recipients = ["institute.example", "clinic-south.example"]
@@ -111,7 +111,7 @@ TAXONOMY_ERRORS = [
 
 
 @pytest.mark.parametrize(("text", "said"), TAXONOMY_ERRORS)
-def test_a_wrong_taxonomy_names_line_and_key(site: Path, text: str, said: str) -> None:
+def test_invalid_taxonomy_error_includes_line_and_key(site: Path, text: str, said: str) -> None:
     path = site / "taxonomy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as excinfo:
@@ -139,7 +139,7 @@ POLICY_ERRORS = [
 
 
 @pytest.mark.parametrize(("text", "said"), POLICY_ERRORS)
-def test_a_wrong_policy_names_line_and_key(site: Path, text: str, said: str) -> None:
+def test_invalid_policy_error_includes_line_and_key(site: Path, text: str, said: str) -> None:
     path = site / "policy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as excinfo:
@@ -148,13 +148,13 @@ def test_a_wrong_policy_names_line_and_key(site: Path, text: str, said: str) -> 
     assert said in str(excinfo.value)
 
 
-def test_rules_that_do_not_compile_are_refused_with_their_place(site: Path) -> None:
+def test_cedar_compile_error_includes_line_and_column(site: Path) -> None:
     (site / "policy.cedar").write_text(RULES_TEMPLATE + "\n@id('broken') permit(;\n")
     with pytest.raises(ConfigError, match=r"policy\.cedar:\d+:\d+"):
         read_policy(site / "policy.toml").require_valid_rules()
 
 
-def test_missing_and_endless_rules_name_their_file(site: Path) -> None:
+def test_reports_missing_oversized_and_non_utf8_rules_files(site: Path) -> None:
     with pytest.raises(ConfigError, match=r"absent\.cedar"):
         read_rules(site / "absent.cedar")
     (site / "policy.cedar").write_bytes(b"/" * (STRING_BYTES_MAX + 1))
@@ -165,14 +165,14 @@ def test_missing_and_endless_rules_name_their_file(site: Path) -> None:
         read_policy(site / "policy.toml")
 
 
-def test_editors_of_windows_may_save_the_files(site: Path) -> None:
+def test_accepts_byte_order_mark_and_crlf_line_endings(site: Path) -> None:
     for path in site.iterdir():
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
     assert read_taxonomy(site / "taxonomy.toml").classes[0].name == "data-steward"
     read_policy(site / "policy.toml").require_valid_rules()
 
 
-def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
+def test_warns_about_undefined_class_names_in_rules(site: Path) -> None:
     (site / "policy.cedar").write_text(
         RULES_TEMPLATE
         + '@id("o") @mode("defer") @reason("r") @needs("approval(class=data-protection-oficer)")\n'
@@ -186,7 +186,7 @@ def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
 
 
 @pytest.mark.slow
-def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> None:
+def test_each_version_setting_requires_approvals_and_coalition_upgrade(site: Path) -> None:
     path, release = (
         site / "policy.toml",
         '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\neach_version = true\n',

@@ -44,7 +44,9 @@ ADDRESS = "/dns/node.example/tcp/4001"
         ("bcd", "a", "", "bc bd cd", ""),
     ],
 )
-def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depends_on: str) -> None:
+def test_connectivity_finds_unreachable_pairs_and_critical_relay(
+    members: str, dialable: str, earlier: str, apart: str, depends_on: str
+) -> None:
     pairs = tuple((one, other) for one, other in map(tuple, apart.split()))
     assert compute_connectivity(set(members), set(dialable), set(earlier)) == MemberConnectivity(
         pairs, depends_on
@@ -52,7 +54,7 @@ def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depend
 
 
 @pytest.mark.slow
-def test_dismissing_the_last_member_with_an_address_warns() -> None:
+def test_removing_last_member_with_address_warns() -> None:
     with create_short_temp_dir() as place:
         homes = [
             create_member(place, A, addresses=(ADDRESS,)),
@@ -106,7 +108,7 @@ def verdicts(state: Any) -> list[str]:
     ]
 
 
-def test_the_only_relay_is_named_at_each_end() -> None:
+def test_sole_relay_is_reported_by_relay_and_relayed_nodes() -> None:
     for state in (
         seen_by(A, {A}, {B: UP, C: UP, D: UP}),
         seen_by(B, {A}, {A: DIALLED, C: RELAYED, D: RELAYED}),
@@ -118,14 +120,14 @@ def test_the_only_relay_is_named_at_each_end() -> None:
     assert seen_by(A, {A, B}, {B: DIALLED, C: UP, D: UP})["meeting"] == []
 
 
-def test_a_relay_that_is_down_parts_the_others() -> None:
+def test_relay_outage_disconnects_remaining_members() -> None:
     said = seen_by(B, {A}, {A: PeerConnection(False, 2), C: PeerConnection(False, 2, relay=node(A))})
     assert (said["cannot_meet"], said["undecidable"]) == ([[B, C], [B, D], [C, D]], "")
     assert f"{B}, {C}, and {D} can't reach each other without {A}," in said["meeting"][0]
     assert seen_by(C, {A, B}, {A: DIALLED, B: PeerConnection(False, 2), D: RELAYED})["depends_on"] == A
 
 
-def test_an_address_behind_a_firewall_does_not_count() -> None:
+def test_firewalled_address_is_not_considered_reachable() -> None:
     for own, other in ((B, C), (C, B)):
         said = seen_by(own, {A, B}, {A: DIALLED, other: RELAYED, D: RELAYED})
         assert said["depends_on"] == A
@@ -133,7 +135,7 @@ def test_an_address_behind_a_firewall_does_not_count() -> None:
     assert "no member has connected to this node" in seen_by(A, {A}, {})["meeting"][0]
 
 
-def test_earlier_releases_use_no_relay() -> None:
+def test_older_comity_versions_are_reported_as_lacking_relay_support() -> None:
     one = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=B)
     assert (one["cannot_meet"], one["quorum_reachable"]) == ([[B, C], [B, D]], True)
     two = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")

@@ -23,7 +23,7 @@ def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...
     return get_published_addresses(south)
 
 
-def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
+def test_latest_announcement_replaces_or_clears_node_addresses() -> None:
     world = MemoryCoalition()
     north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
     assert tell(north, south) == {}
@@ -38,26 +38,26 @@ def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
     assert tell(north, south) == {NODE: (HERE,)}
 
 
-def test_a_node_says_the_same_once() -> None:
+def test_unchanged_addresses_are_announced_once() -> None:
     north = create_standalone_core(MemoryCoalition(), NORTH)
     for _ in range(3):
         publish_addresses(north, (HERE,))
     assert north.record_set.state.count("address") == 1
 
 
-def test_a_new_address_is_used_at_once() -> None:
+def test_new_address_triggers_immediate_refresh() -> None:
     north = create_standalone_core(MemoryCoalition(), NORTH)
     publish_addresses(north, (HERE,))
     assert GovernanceChanged() in north.drain_outbox(), "the node would read it a minute later"
 
 
-def test_an_address_that_cannot_be_dialled_harms_no_other() -> None:
+def test_undialable_addresses_are_skipped() -> None:
     north = create_standalone_core(MemoryCoalition(), NORTH)
     publish_addresses(north, ("/unix/socket", "/ip4/10.0.0.1/tcp/0", HERE, "words"))
     assert get_published_addresses(north) == {NODE: (HERE,)}
 
 
-def test_the_coalition_file_learns_who_has_an_address() -> None:
+def test_coalition_file_tracks_whether_node_has_public_address() -> None:
     local = ("/ip4/127.0.0.1/tcp/4001",)
     assert select_addresses_to_store(local, (HERE,)) == (HERE, *local)
     assert (
@@ -72,7 +72,7 @@ def test_the_coalition_file_learns_who_has_an_address() -> None:
     assert select_addresses_to_store((), local * 9) == local * 8
 
 
-def test_the_addresses_of_the_coalition_file_come_first() -> None:
+def test_coalition_file_addresses_precede_announced_addresses() -> None:
     listed = {"a": (HERE,), "b": ()}
     assert merge_addresses(listed, {"a": (THERE, HERE), "b": (THERE,), "c": (HERE,)}) == {
         "a": (HERE, THERE),

@@ -40,15 +40,15 @@ PLAIN = """
 """
 
 
-def test_columns_look_personal_by_their_names() -> None:
+def test_detects_personal_columns_by_name() -> None:
     assert [column for column in PERSONAL.split() if not detect_personal_columns("t", [column])] == []
 
 
-def test_columns_that_only_sound_similar_are_left_alone() -> None:
+def test_similar_sounding_columns_are_not_flagged_as_personal() -> None:
     assert [found for column in PLAIN.split() if (found := detect_personal_columns("t", [column]))] == []
 
 
-def test_a_name_is_personal_in_a_table_of_persons() -> None:
+def test_name_column_is_personal_only_in_table_of_people() -> None:
     assert set(detect_personal_columns("raw/stg_customers", ["c_name", "c_address", "c_segment"])) == {
         "c_name",
         "c_address",
@@ -84,7 +84,7 @@ def classed(names: PolicyNames, asset: str) -> str:
     return next((e.data_class for e in entries if matches_pattern(e.pattern, f"clinic.example/{asset}")), "")
 
 
-def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
+def test_personal_columns_are_withheld_from_exports(tmp_path: Path) -> None:
     names, withheld = proposed(
         tmp_path,
         made("patients", "email", "time"),
@@ -114,7 +114,7 @@ def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
     assert "# All of its columns look like personal data and would be dropped." in text
 
 
-def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
+def test_external_store_gets_comment_but_stays_internal(tmp_path: Path) -> None:
     """It can be the project's own lake. So people decide, and no column is missing there meanwhile."""
     lake = ("lake", "S3IOManager", "our-data")
     tables = [made(each, "email", "time", store=lake) for each in ("a", "b", "c")]
@@ -126,7 +126,7 @@ def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
     assert "# May be sent outside the organization (its IO manager drop writes to another service)." in text
 
 
-def test_the_usual_names_look_personal() -> None:
+def test_default_pii_names_are_detected_as_personal() -> None:
     assert [name for name in COMMON_PERSONAL_NAMES.split() if not detect_personal_columns("t", [name])] == []
 
 
@@ -137,7 +137,7 @@ def own_names(folder: Path) -> dict[str, list[str]]:
     }
 
 
-def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
+def test_upstream_personal_columns_are_classified_on_export(tmp_path: Path) -> None:
     names, withheld = proposed(
         tmp_path,
         made("customers", "id", "email", "name", "phone"),
@@ -151,7 +151,7 @@ def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
     assert own_names(tmp_path) == {}
 
 
-def test_a_later_asset_names_what_the_list_of_personal_columns_needs(tmp_path: Path) -> None:
+def test_new_asset_suggests_additions_to_personal_column_list(tmp_path: Path) -> None:
     proposed(tmp_path)
     entries, _ = propose_policy_additions(
         read_policy(tmp_path / "policy.toml").policy, [made("customers", "zip", "email")]
@@ -159,7 +159,7 @@ def test_a_later_asset_names_what_the_list_of_personal_columns_needs(tmp_path: P
     assert 'Add these names to `personal` under [column_classes.outgoing]: "zip"\n' in entries
 
 
-def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
+def test_column_that_sql_may_rename_is_classified_upstream(tmp_path: Path) -> None:
     proposed(
         tmp_path,
         made("staged", mentioned=("email", "contact"), traced=True),
@@ -169,7 +169,7 @@ def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
     assert own_names(tmp_path) == {"*/staged": ["email"]}
 
 
-def test_an_export_without_a_table_is_refused_only_for_a_column_in_sight() -> None:
+def test_non_tabular_export_is_refused_only_if_personal_column_is_known() -> None:
     exports = [made("a_export", tableless=True, parents=("people",)), made("b_export", tableless=True)]
     _, (_, refused, unseen) = generate_policy_files([made("people", "id", "email"), *exports], ())
     assert refused.is_outgoing
@@ -179,7 +179,7 @@ def test_an_export_without_a_table_is_refused_only_for_a_column_in_sight() -> No
     assert refused.to_json()["withheld"] == unseen.to_json()["withheld"] == []
 
 
-def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path) -> None:
+def test_entry_can_override_column_names_of_its_data_class(tmp_path: Path) -> None:
     proposed(tmp_path, made("partner_export"))
     path = tmp_path / "policy.toml"
     text, pattern = path.read_text(), 'pattern = "*/partner_export"\n'
@@ -200,7 +200,7 @@ def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path)
             with_classes(table)
 
 
-def test_nodes_that_would_overlook_the_names_get_no_such_policy(tmp_path: Path) -> None:
+def test_column_classes_require_upgrade_of_older_coalition(tmp_path: Path) -> None:
     proposed(tmp_path)
     with pytest.raises(ConfigError, match=r"column_classes.*comity coalition upgrade"):
         require_supported_policies(
@@ -208,7 +208,7 @@ def test_nodes_that_would_overlook_the_names_get_no_such_policy(tmp_path: Path) 
         )
 
 
-def test_assets_that_a_project_only_reads_are_not_governed(tmp_path: Path) -> None:
+def test_assets_that_project_only_reads_are_not_governed(tmp_path: Path) -> None:
     """They have no record, so a step that reads them would be refused."""
     tables = [made(each) for each in ("a", "raw/own", "mart/x/y", "mart/z")]
     names, _ = proposed(tmp_path, *tables, read=("raw/theirs", "outside", "a"))
@@ -217,12 +217,12 @@ def test_assets_that_a_project_only_reads_are_not_governed(tmp_path: Path) -> No
     assert "*/mart/**" in {each.pattern for each in names.assets or ()}
 
 
-def test_without_a_project_the_rules_are_for_everything(tmp_path: Path) -> None:
+def test_policy_without_project_covers_all_assets(tmp_path: Path) -> None:
     names, _ = proposed(tmp_path)
     assert classed(names, "anything/at/all") == "internal"
 
 
-def test_names_of_a_project_stay_names(tmp_path: Path) -> None:
+def test_special_characters_in_project_names_are_escaped(tmp_path: Path) -> None:
     odd = 'exports"\n[[assets]]\npattern = "*/**'
     names, withheld = proposed(
         tmp_path, made("exports", "e\nmail", 'phone"', "#", "Fälle 2024"), made("daily trips")
@@ -234,14 +234,14 @@ def test_names_of_a_project_stay_names(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_project_of_many_assets_fits_into_a_policy(tmp_path: Path) -> None:
+def test_large_project_is_capped_at_policy_entry_limit(tmp_path: Path) -> None:
     tables = [made(f"t{number}", "email") for number in range(1_100)]
     names, _ = proposed(tmp_path, *tables, read=("outside",))
     assert len(names.assets or ()) == 1_000
     assert "# 101 more assets have no entry" in (tmp_path / "policy.toml").read_text()
 
 
-def test_files_that_exist_stay_as_they_are(tmp_path: Path) -> None:
+def test_existing_files_are_not_overwritten(tmp_path: Path) -> None:
     files, _ = generate_policy_files((), ())
     (tmp_path / "policy.cedar").write_text("// mine")
     with pytest.raises(ConfigError, match=r"no policy\.toml next to it"):
@@ -252,7 +252,7 @@ def test_files_that_exist_stay_as_they_are(tmp_path: Path) -> None:
     assert (tmp_path / "policy.cedar").read_text() == "// mine"
 
 
-def test_entries_for_assets_that_came_later(tmp_path: Path) -> None:
+def test_proposes_entries_for_newly_added_assets(tmp_path: Path) -> None:
     old = [made("patients", "email", "time"), made("totals", "time")]
     proposed(tmp_path, *old, read=("outside",))
     before = read_policy(tmp_path / "policy.toml").policy
@@ -266,7 +266,7 @@ def test_entries_for_assets_that_came_later(tmp_path: Path) -> None:
     assert (rule, propose_policy_additions(after.policy, new), after.lint_rules()) == ("", ("", ""), ())
 
 
-def test_a_policy_that_people_wrote_gets_the_names_and_the_rule(tmp_path: Path) -> None:
+def test_handwritten_policy_gets_proposed_personal_columns_and_rule(tmp_path: Path) -> None:
     tables, base = [made("partner_export")], '@id("a") permit(principal, action, resource);\n'
     (tmp_path / "policy.cedar").write_text(base)
     (tmp_path / "policy.toml").write_text('rules = "policy.cedar"\n')
@@ -279,7 +279,7 @@ def test_a_policy_that_people_wrote_gets_the_names_and_the_rule(tmp_path: Path) 
     assert 'resource.column_class == "personal"' in rule
 
 
-def test_a_wildcard_hides_no_new_export(tmp_path: Path) -> None:
+def test_wildcard_entry_does_not_hide_new_export(tmp_path: Path) -> None:
     proposed(tmp_path, made("exports/a", "email", "time"))
     policy = read_policy(tmp_path / "policy.toml").policy
     tables = [

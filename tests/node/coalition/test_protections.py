@@ -30,14 +30,14 @@ def release(member=NORTH, approvals=("officer",), *, each_version=False):
         ([release()], [], True),
     ],
 )
-def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before, after, is_lost):
+def test_relaxing_release_requirements_is_reported_as_lost_protection(before, after, is_lost):
     assets = (AssetRule("*/export", "shared"),)
     policies = (build_policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
     lost = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
     assert lost == ["restrict which partners can receive copies of it"] * is_lost
 
 
-def test_a_lost_withdrawal_period_is_not_stated_as_a_promise(tmp_path):
+def test_lost_withdrawal_period_is_not_worded_as_guarantee(tmp_path):
     file, policies = tmp_path / "policy.toml", []
     for line in ('without_listed = { id = { list = "gone", within_days = 30 } }', ""):
         file.write_text(f'name = "main"\n[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')

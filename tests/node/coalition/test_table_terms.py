@@ -46,7 +46,7 @@ def written(text=POLICY):
     return read_policy(Path("policy.toml"))
 
 
-def test_a_policy_needs_only_tables():
+def test_policy_with_only_tables_gets_default_entries_and_purpose():
     source = written()
     policy = source.policy
     assert policy.tables[0].columns[2:] == (
@@ -86,12 +86,12 @@ def test_a_policy_needs_only_tables():
         ("least_group = 10", "askers = []", "one or more"),
     ],
 )
-def test_a_mistake_is_named_with_its_line(right, wrong, error):
+def test_invalid_table_error_includes_line_number(right, wrong, error):
     with pytest.raises(ConfigError, match=error):
         written(POLICY.replace(right, wrong))
 
 
-def test_publishing_says_the_terms_their_changes_and_names_that_fit_nothing():
+def test_publish_shows_table_terms_changes_and_unknown_names():
     with create_short_temp_dir() as place:
         home = create_member(place, "north.example")
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
@@ -127,7 +127,7 @@ def sample(first="patient_id"):
     return ["Visits.csv"]
 
 
-def test_a_sample_gives_terms_without_rare_values_and_extremes():
+def test_terms_proposed_from_sample_omit_rare_and_extreme_values():
     text, notes = generate_table_definitions(sample(), [], "data-protection-officer")
     NewCoalitionSpec.from_options("study", [], "research", [], None, text).save_generated_files(
         SigningOptions()
@@ -150,7 +150,7 @@ def test_a_sample_gives_terms_without_rare_values_and_extremes():
         NewCoalitionSpec.from_options("study", [], "research", [], None, text.replace("officer", "oficer"))
 
 
-def test_an_unclear_person_is_not_guessed():
+def test_ambiguous_person_column_is_not_guessed():
     with pytest.raises(ConfigError, match="case_no or last_name may identify a person"):
         generate_table_definitions(sample("case_no"), [], "")
     text, _ = generate_table_definitions(["a=Visits.csv", "b=Visits.csv"], ["CASE_NO", "none"], "")

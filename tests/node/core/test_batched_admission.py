@@ -91,7 +91,9 @@ def encoded(records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
     return tuple(record.to_bytes() for record in records)
 
 
-async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.testing.MockClock) -> None:
+async def test_page_of_expensive_records_does_not_block_voting(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     """A peer's page, offer, or ask with forty policies: another's ask has its vote after one or two of them."""
     world = MemoryCoalition()
     brought = encoded(policies(world, 40))
@@ -126,7 +128,7 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
         assert max(core.calls) == 1, "a record with rules is the last of its portion"
 
 
-async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_flood_is_flushed_once_per_batch(autojump_clock: trio.testing.MockClock) -> None:
     world = MemoryCoalition()
     core = Counted(world)
     service = CoalitionService(core, OneAtATime())
@@ -137,7 +139,7 @@ async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio
     assert len(core.record_set.state.list_by_kind("observation")) == count
 
 
-async def test_the_revocations_of_a_page_are_acknowledged_together(
+async def test_revocations_in_one_page_share_one_acknowledgment(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()
@@ -150,7 +152,9 @@ async def test_the_revocations_of_a_page_are_acknowledged_together(
     assert set(said.header.subject) == {each.id for each in revoked}
 
 
-async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.testing.MockClock) -> None:
+async def test_corrupt_page_keeps_admitted_records_and_can_be_retried(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     """What came before is kept, the position is not, and whoever waits for what came hears of it."""
     world = MemoryCoalition()
     core = Counted(world)
@@ -175,7 +179,7 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
     assert get_feed_cursor(core, LIAR) == FeedCursor(b"i" * 16, 9)
 
 
-def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
+def test_vote_request_with_known_records_is_answered_immediately() -> None:
     world = MemoryCoalition()
     core = Counted(world)
     intent = world[NORTH].intent("plain/a")

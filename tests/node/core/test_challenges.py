@@ -16,7 +16,7 @@ from memory_coalition import INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
 
-def test_each_challenge_is_new_and_its_author_keeps_none() -> None:
+def test_challenges_are_unique_and_not_stored_by_issuer() -> None:
     world = MemoryCoalition()
     north, institute = create_standalone_core(world, NORTH), create_standalone_core(world, INSTITUTE)
     answers = [handle_peer_request(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
@@ -29,7 +29,7 @@ def test_each_challenge_is_new_and_its_author_keeps_none() -> None:
     assert isinstance(refused, ProblemFrame)
 
 
-def test_a_liar_cannot_take_the_place_of_an_honest_challenger() -> None:
+def test_rejects_challenge_with_wrong_author_time_or_format() -> None:
     world = MemoryCoalition()
     institute = create_standalone_core(world, INSTITUTE)
     wrong = [

@@ -61,7 +61,7 @@ def show(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "later"), [(1, 1), (1, 2), (4, 4), (4, 8), (4, 9), (7, 8), (7, 7), (6, 33)])
-def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: int) -> None:
+def test_forked_log_is_proved_once_and_never_cosigned(size: int, later: int) -> None:
     world = MemoryCoalition()
     witness = create_standalone_core(world, B)
     assert show(witness, world, build_log_leaves("one", size))
@@ -73,7 +73,7 @@ def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: in
 
 
 @pytest.mark.slow
-def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
+def test_flood_of_new_logs_does_not_evict_witnessed_logs() -> None:
     world = MemoryCoalition()
     witness = create_standalone_core(world, B)
     assert show(witness, world, build_log_leaves("one", 3))
@@ -86,7 +86,7 @@ def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
     assert any(note.startswith(C.encode()) for note in list_cosigned_notes(witness))
 
 
-def test_a_second_node_with_the_same_key_gets_no_second_history() -> None:
+def test_second_node_with_same_key_cannot_fork_log() -> None:
     world = MemoryCoalition()
     witness = create_standalone_core(world, B)
     witness.admit_records(
@@ -98,7 +98,7 @@ def test_a_second_node_with_the_same_key_gets_no_second_history() -> None:
     assert len(list_log_fork_proofs(witness)) == 1
 
 
-def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
+def test_witness_writes_no_fork_proof_with_malformed_root() -> None:
     """The root at the old size is too short to be a hash."""
     world = MemoryCoalition()
     witness, origin = create_standalone_core(world, B), log_of(world, A)
@@ -109,14 +109,14 @@ def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
     assert witness.record_set.list_by_type(MisbehaviorProof) == []
 
 
-def test_a_key_that_was_revoked_gets_no_cosignature() -> None:
+def test_witness_does_not_cosign_for_revoked_key() -> None:
     world = MemoryCoalition()
     witness = create_standalone_core(world, B)
     witness.admit_records([world[A].revoke(world[A].certificate.id)])
     assert not show(witness, world, build_log_leaves("one", 3))
 
 
-def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
+def test_checkpoint_of_other_coalition_is_disclosed_only_to_its_node() -> None:
     world = MemoryCoalition()
     witness, origin = (
         create_standalone_core(world, B),
@@ -172,7 +172,7 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
         ({"ahead_s": -301}, "clock"),
     ],
 )
-def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: str) -> None:
+def test_cosignature_with_wrong_text_or_time_is_rejected(lie: dict, problem: str) -> None:
     core = begun(MemoryCoalition(), MemoryStore(), ManualClock(START))
     assert core.log.sign_checkpoint()
     take(core, "w", **lie)
@@ -181,7 +181,7 @@ def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: s
     assert (len(core.log.list_cosignatures()), core.log.problems) == (1, {})
 
 
-def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
+def test_late_cosignature_on_old_checkpoint_is_dropped_after_suspend() -> None:
     """That would show the record after it as late."""
     clock = ManualClock(START)
     core = begun(MemoryCoalition(), MemoryStore(), clock)
@@ -200,7 +200,7 @@ def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
         ("other", ""),
     ],
 )
-def test_a_refusal_is_named(code: str, problem: str) -> None:
+def test_witness_refusal_code_maps_to_problem_message(code: str, problem: str) -> None:
     said = parse_peer_witness_reply(
         create_standalone_core(MemoryCoalition(), A), node_of(B), encode_frame(ProblemFrame(code=code))
     ).problem
@@ -209,9 +209,7 @@ def test_a_refusal_is_named(code: str, problem: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("records", "every_s"), [(16, HOUR_S // 4), (64, HOUR_S), (8, DAY_S // 8)])
-def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
-    records: int, every_s: int
-) -> None:
+def test_checkpoints_of_13_members_use_under_40_bytes_per_record(records: int, every_s: int) -> None:
     """At the rates at which most checkpoints stay. The first two and the newest stay in any case."""
     clock, random = ManualClock(START), Random(1)
     core = begun(MemoryCoalition(), MemoryStore(), clock)
@@ -244,7 +242,7 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
         ("UPDATE witnessed SET size = 'all', note = NULL", False),
     ],
 )
-def test_an_edited_store_crashes_nothing(edit: str, tmp_path: Path, *, stops: bool) -> None:
+def test_tampered_store_does_not_crash_node(edit: str, tmp_path: Path, *, stops: bool) -> None:
     world, clock, path = MemoryCoalition(), ManualClock(START), tmp_path / "store"
     core = begun(world, Store(path), clock)
     add_records(core, 70, Random(1))

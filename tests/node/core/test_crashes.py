@@ -57,7 +57,7 @@ def check(story: CrashScenario) -> None:
 
 @pytest.mark.parametrize("death", ["kill", "power", "set_back", "disk"])
 @pytest.mark.parametrize("victim", [NORTH, SOUTH], ids=["requester", "voter"])
-def test_killed_at_every_boundary(victim: str, death: CrashKind) -> None:
+def test_node_stays_consistent_after_crash_at_every_boundary(victim: str, death: CrashKind) -> None:
     """Before and after each commit, and before each message: once in each run.
 
     Whoever comes back is asked again what it was asked before, with a record at hand that makes its answer another.
@@ -71,7 +71,7 @@ def test_killed_at_every_boundary(victim: str, death: CrashKind) -> None:
     assert count >= (30 if victim == NORTH else 8)
 
 
-def test_a_boundary_is_the_same_run_every_time() -> None:
+def test_crash_simulation_is_deterministic() -> None:
     one, other = (told(NORTH, 7, "kill") for _ in range(2))
     assert [sorted(story.stores[NORTH]._records) for story in (one,)] == [
         sorted(story.stores[NORTH]._records) for story in (other,)

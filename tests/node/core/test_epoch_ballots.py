@@ -128,7 +128,7 @@ def signed_by(town: Town, *signers: str, **changes: Any) -> SignedRecord:
 
 
 @pytest.mark.slow
-def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
+def test_quorum_adopts_new_epoch_while_one_member_is_down() -> None:
     town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH)
     town.offer(NORTH, draft, 60)
@@ -141,7 +141,7 @@ def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
     assert len(town.cores[BOARD].record_set.epoch.commits) == 3
 
 
-def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
+def test_node_adopts_chosen_epoch_from_coalition_file() -> None:
     """The commits are submitted before the epoch. Both may come again, and other commits for the same epoch."""
     town = Town(down={BOARD})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 20)
@@ -156,7 +156,7 @@ def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
 
 @pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 13])
-def test_coalitions_of_every_size_choose(size: int) -> None:
+def test_ballot_succeeds_in_coalitions_of_various_sizes(size: int) -> None:
     town = Town(tuple(f"m{number:02}.example" for number in range(size)))
     names = tuple(town.cores)
     draft = signed_by(town, *names)
@@ -164,7 +164,7 @@ def test_coalitions_of_every_size_choose(size: int) -> None:
     assert set(town.numbers().values()) == {1}
 
 
-def test_a_member_that_is_admitted_again_votes_when_it_has_read_what_it_missed() -> None:
+def test_readmitted_member_votes_only_after_catching_up() -> None:
     town, others = Town(), (NORTH, SOUTH, INSTITUTE)
     for name in others:
         town.pull(BOARD, name)
@@ -188,7 +188,7 @@ def test_a_member_that_is_admitted_again_votes_when_it_has_read_what_it_missed()
     assert board.voter.is_ready_to_vote(START + 60)
 
 
-def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ballot() -> None:
+def test_invitee_certificate_reaches_all_though_proposer_missed_ballot() -> None:
     town, others = Town(), (SOUTH, INSTITUTE, BOARD)
     east = MemoryOrganization(EAST, town.world.genesis.id, town.world.genesis)
     names = sorted((*FOUR_MEMBERS, EAST))
@@ -208,7 +208,7 @@ def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ba
     assert all(core.record_set.peek(east.certificate.id) is not None for core in town.cores.values())
 
 
-def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release_refused() -> None:
+def test_upgraded_node_adopts_epochs_that_its_old_release_rejected() -> None:
     town, others = Town(), (NORTH, SOUTH, INSTITUTE)
     town.down = {BOARD}
     town.offer(NORTH, signed_by(town, *others), 20)
@@ -220,7 +220,7 @@ def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release
     assert town.numbers()[BOARD] == 1
 
 
-def test_a_member_whose_clock_was_behind_takes_all_epochs_when_it_is_right() -> None:
+def test_member_adopts_all_epochs_after_its_slow_clock_is_corrected() -> None:
     town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), FUTURE_EPOCHS_MAX + 4
     later, epoch = START + 1_000, None
     town.clock.set_now(later)
@@ -236,7 +236,7 @@ def test_a_member_whose_clock_was_behind_takes_all_epochs_when_it_is_right() -> 
     assert town.numbers()[BOARD] == count
 
 
-def test_a_dismissed_member_that_slept_through_many_epochs_reads_them_in_several_pages() -> None:
+def test_dismissed_member_fetches_many_missed_epochs_in_pages() -> None:
     town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), 45
     north, epoch = town.cores[NORTH], None
     for number in range(count):
@@ -268,7 +268,7 @@ def lies(town: Town, liar: str, kind: str, epoch: bytes, ballots: Iterable[int])
 
 
 @pytest.mark.slow
-def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
+def test_commit_flood_does_not_hide_chosen_epoch_at_startup() -> None:
     town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH, INSTITUTE)
     town.offer(NORTH, draft, 20)
@@ -277,7 +277,7 @@ def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
 
 
 @pytest.mark.slow
-def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
+def test_future_ballots_and_draft_flood_do_not_block_epoch_change() -> None:
     town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH, INSTITUTE)
     now = (START - town.world[NORTH].holdings.epoch.body.started) // BALLOT_S
@@ -304,7 +304,7 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_back() -> None:
+def test_ballot_completes_as_soon_as_long_absent_member_returns() -> None:
     town = Town(down={BOARD, INSTITUTE})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 2 * 3_600, step=BALLOT_S)
     said = len(town.stores[NORTH].find_by_kind("prepare"))
@@ -336,13 +336,13 @@ def with_clocks_ahead(fast: tuple[str, ...], ahead: int) -> Town:
 
 
 @pytest.mark.parametrize("fast", [(SOUTH, INSTITUTE), (SOUTH, INSTITUTE, BOARD), FOUR_MEMBERS])
-def test_members_whose_clocks_were_ahead_stop_no_ballot(fast: tuple[str, ...]) -> None:
+def test_members_whose_clocks_were_ahead_do_not_block_ballot(fast: tuple[str, ...]) -> None:
     town = with_clocks_ahead(fast, 20 * 86_400)
     town.pass_time(60)
     assert set(town.numbers().values()) == {1}
 
 
-def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_it() -> None:
+def test_member_whose_clock_was_ahead_reports_when_it_can_rejoin_ballots() -> None:
     """Another member is down, so the ballot needs it."""
     town = with_clocks_ahead((SOUTH,), 3_600)
     town.down = {BOARD}
@@ -365,7 +365,7 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
     assert said_of_itself(town, SOUTH) == ""
 
 
-def test_a_restored_node_speaks_when_it_has_read_all_others_or_one_is_silent_for_good() -> None:
+def test_restored_node_joins_ballot_only_after_unreachable_peer_times_out() -> None:
     town = Town(down={BOARD})
     town.stores[SOUTH].mark_as_copy(START)
     town.cores[SOUTH] = town.core(SOUTH)

@@ -74,7 +74,7 @@ def start(node: VirtualTimeNode, answer: StepResponse) -> Any:
     return starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))
 
 
-async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -> None:
+async def test_node_that_sees_double_vote_sends_proof_to_all_members(autojump: object) -> None:
     """And starts nothing under a permit that has no quorum without the liar, until it has asked again."""
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
@@ -105,7 +105,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
             }
 
 
-async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> None:
+async def test_node_that_sees_conflicting_materializations_publishes_proof(autojump: object) -> None:
     """Who was shown one of both hears of it by the governance log, and admits it no more."""
     world = MemoryCoalition(FOUR_MEMBERS)
     institute = world[INSTITUTE]
@@ -130,7 +130,7 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
 
 
 @pytest.mark.slow
-async def test_own_contradictions_are_told_to_the_operator_only(autojump: object) -> None:
+async def test_node_publishes_no_proof_against_itself(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -141,7 +141,7 @@ async def test_own_contradictions_are_told_to_the_operator_only(autojump: object
         assert north.core.record_set.drain_contradictions() == ()
 
 
-async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
+async def test_misbehavior_proof_survives_restart(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -159,7 +159,7 @@ async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
         assert len(proofs(again)) == 1, "what is proved is not proved again"
 
 
-def test_words_about_nothing_use_up_no_proof() -> None:
+def test_conflicts_about_nonexistent_records_do_not_consume_proof_quota() -> None:
     """Votes under no epoch, asks for no intent and actuations without a permit: then a real one of each is proven."""
     world = MemoryCoalition(FOUR_MEMBERS)
     south = world[SOUTH]
@@ -202,7 +202,7 @@ def test_words_about_nothing_use_up_no_proof() -> None:
     assert written == {"two_votes", "two_asks", "two_actuations"}
 
 
-def test_who_contradicts_itself_without_end_costs_a_bounded_number_of_proofs() -> None:
+def test_repeated_equivocation_produces_bounded_number_of_proofs() -> None:
     """Of votes one for each epoch, however many there are."""
     world = MemoryCoalition(FOUR_MEMBERS)
     vote = world.decide(world[NORTH].intent("plain/a")).votes[SOUTH]
@@ -230,7 +230,7 @@ def test_who_contradicts_itself_without_end_costs_a_bounded_number_of_proofs() -
     assert rules == {"two_votes": 1, "two_asks": PROOFS_PER_RULE_MAX["two_asks"]}
 
 
-def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
+def test_non_vote_record_in_vote_response_is_discarded() -> None:
     """Else whoever answers an ask with an adverse record decides what is forgotten at the next restart."""
     world = MemoryCoalition(FOUR_MEMBERS)
     north = world[NORTH]
@@ -247,7 +247,7 @@ def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
 
 
 @pytest.mark.slow
-async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
+async def test_materialization_record_is_durable_before_it_is_announced(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a loss of power makes an honest writer fill the slot again."""
@@ -286,7 +286,7 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
         assert any(head.actuation in ids for ids in durably)
 
 
-def test_offers_fit_into_frames() -> None:
+def test_offered_records_are_split_to_fit_frame_limit() -> None:
     records = [bytes([number]) * 1_000_000 for number in range(9)]
     portions = list(split_into_frames(records))
     assert [record for portion in portions for record in portion] == records
@@ -294,7 +294,7 @@ def test_offers_fit_into_frames() -> None:
     assert all(len(encode_frame(OfferFrame(records=portion))) <= FRAME_BYTES_MAX for portion in portions)
 
 
-def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
+def test_stored_vote_blocks_every_second_vote_in_same_round() -> None:
     """A clock that was set back over a restart: an ask of a round that was voted on is delivered twice."""
     world = MemoryCoalition(FOUR_MEMBERS)
     tracked = world.decide(world[NORTH].intent("plain/a"))
@@ -314,7 +314,7 @@ def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
 
 
 @pytest.mark.slow
-def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
+def test_repeating_known_adverse_record_does_not_invalidate_permit() -> None:
     """A second record with the effect of one that they named changes nothing; one with another effect does."""
     world = MemoryCoalition(FOUR_MEMBERS)
     institute = world[INSTITUTE]
@@ -336,7 +336,7 @@ def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
     assert is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
 
 
-def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> None:
+def test_retracting_irrelevant_record_does_not_invalidate_permit() -> None:
     """Neither a stranger's praise of an input, nor a vote for the permit that the input was made under."""
     world = MemoryCoalition(FOUR_MEMBERS)
     institute, north = world[INSTITUTE], world[NORTH]
@@ -359,7 +359,7 @@ def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> N
 
 
 @pytest.mark.slow
-async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> None:
+async def test_revocation_after_decision_blocks_start_and_forces_new_vote(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -386,7 +386,7 @@ def spoken_against(node: VirtualTimeNode, answer: StepResponse) -> bool:
     return is_permit_invalidated(node.core.record_set, tracked.intent, tracked.permit)
 
 
-async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> None:
+async def test_writer_cannot_start_work_on_slot_it_already_filled(autojump: object) -> None:
     """Also where the first one is no head here."""
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:

@@ -78,7 +78,7 @@ def renew(home: NodeDirectory) -> None:
 
 
 @pytest.mark.slow
-async def test_they_meet_again_by_themselves(place: Path) -> None:
+async def test_nodes_reconnect_automatically_after_independent_renewals(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     for home in homes.values():
         renew(home)
@@ -89,7 +89,7 @@ async def test_they_meet_again_by_themselves(place: Path) -> None:
             assert [member["problem"] for member in said["members"]] == ["", ""]
 
 
-def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> None:
+def test_peer_with_expired_certificate_gets_only_governance_records() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
@@ -106,7 +106,7 @@ def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> No
     assert answered(FetchFrame(ids=(world.genesis.id,))) == ProblemFrame(code="certificate_ended")
 
 
-async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(place: Path) -> None:
+async def test_status_reports_expired_certificate_of_unreachable_member(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     renew(homes[NORTH])
     async with open_node_group() as here:
@@ -119,7 +119,7 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
         assert south["cure"] == "comity renew"
 
 
-async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monkeypatch) -> None:
+async def test_renewed_certificate_takes_effect_without_restart(place: Path, monkeypatch) -> None:
     monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
     home = create_coalition(place, (NORTH,))[NORTH]
     clock = MovedClock()
@@ -143,7 +143,7 @@ async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monke
         assert (await told())[0] == ""
 
 
-async def test_a_node_that_was_restored_elsewhere_is_told_to_stop(place: Path) -> None:
+async def test_status_warns_when_newer_node_key_is_certified(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     author = create_signing_context(home).load_organization_identity(
         None, read_coalition_file(home.coalition).coalition

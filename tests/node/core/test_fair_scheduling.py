@@ -48,7 +48,7 @@ class Idle:
         return []
 
 
-async def test_a_flood_of_one_peer_lets_the_others_through(
+async def test_flooding_peer_does_not_starve_other_peers(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr(service_module, "handle_peer_request", echoed)
@@ -70,7 +70,7 @@ async def test_a_flood_of_one_peer_lets_the_others_through(
     assert len(answered["liar"]) == 32
 
 
-async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> None:
+async def test_full_worker_queue_applies_backpressure(monkeypatch: Any) -> None:
     monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 3)
     worker = WorkerThread("test")
     try:
@@ -91,7 +91,7 @@ async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> No
         worker.close()
 
 
-async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_each(
+async def test_busy_coalition_and_local_clients_delay_others_by_one_call_each(
     monkeypatch: Any,
 ) -> None:
     monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 8)
@@ -121,7 +121,7 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
     assert (len(done), done.index(b"vote")) == (25, 2)
 
 
-async def test_a_long_call_leaves_as_much_time_to_the_short_calls_of_another_lane(monkeypatch: Any) -> None:
+async def test_long_call_yields_equal_time_to_short_calls_in_other_lane(monkeypatch: Any) -> None:
     """A voter admits the records of a large ask in many calls, one after the other."""
     go, done = threading.Event(), []
     long, short = 1.0, 1 / 32

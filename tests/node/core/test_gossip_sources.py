@@ -24,7 +24,7 @@ AUTHOR = "spiffe://author.example/node/n1"
 
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64), st.integers(0, 14), st.integers(0, 3), st.randoms())
-def test_equal_arguments_give_equal_nodes(
+def test_fallback_sources_are_deterministic(
     names: list[str], about: bytes, count: int, turn: int, random: Any
 ) -> None:
     names = names[:count]
@@ -37,7 +37,7 @@ def test_equal_arguments_give_equal_nodes(
 
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64))
-def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about: bytes) -> None:
+def test_each_attempt_picks_new_sources_while_any_remain(names: list[str], about: bytes) -> None:
     asked = [name for turn in range(4) for name in choose_fallback_nodes("own", about, names, turn)]
     assert len(set(asked)) == len(asked) == len(names)
     assert (
@@ -54,7 +54,7 @@ def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about:
 @pytest.mark.slow
 @settings(max_examples=20)
 @given(NAMES, st.integers())
-def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:
+def test_fallback_requests_are_spread_evenly_across_nodes(names: list[str], seed: int) -> None:
     """By each of the others, for many things: so three of a dozen are all that is asked once in 220 times."""
     asked: Counter[str] = Counter()
     together: Counter[frozenset[str]] = Counter()
@@ -105,7 +105,7 @@ def connected() -> frozenset[str]:
     return frozenset(f"spiffe://member-{number}.example/node/n1" for number in range(12))
 
 
-async def test_a_node_asks_others_than_its_neighbour_and_for_each_thing_others(
+async def test_fallback_sources_differ_by_node_record_and_attempt(
     autojump_clock: trio.testing.MockClock, connected: frozenset[str]
 ) -> None:
     whole = [await asked_by(own, sha256(record), connected) for own in ("a", "b") for record in (b"x", b"y")]
@@ -116,7 +116,7 @@ async def test_a_node_asks_others_than_its_neighbour_and_for_each_thing_others(
     assert len({tuple(asked[0][1]) for asked in whole}) == len(whole)
 
 
-async def test_the_author_itself_is_asked_where_it_can_be_and_once(
+async def test_connected_author_is_only_source_and_is_queried_once(
     autojump_clock: trio.testing.MockClock, connected: frozenset[str]
 ) -> None:
     ((_, nodes),) = await asked_by("a", sha256(b"x"), connected | {AUTHOR})
@@ -124,7 +124,7 @@ async def test_the_author_itself_is_asked_where_it_can_be_and_once(
 
 
 @pytest.mark.parametrize("helpful", [0, 2])
-async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
+async def test_empty_response_does_not_stop_head_fetch_from_other_sources(
     monkeypatch: pytest.MonkeyPatch,
     autojump_clock: trio.testing.MockClock,
     connected: frozenset[str],

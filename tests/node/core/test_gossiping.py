@@ -68,13 +68,13 @@ def holds(node: VirtualTimeNode, record: bytes) -> bool:
 
 
 @pytest.mark.slow
-async def test_news_reach_a_node_without_a_connection_to_their_author(autojump_clock, no_pull: None) -> None:
+async def test_records_reach_node_without_connection_to_author(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         await apart(nodes, NORTH, SOUTH, INSTITUTE)
         await news_reach_all(world, nodes, 5)
 
 
-async def test_news_that_no_offer_brought_are_pulled(autojump_clock, no_pull: None) -> None:
+async def test_gossip_triggers_pull_of_records_that_were_not_offered(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
         # As `publish` does it, without the offer: of a lost one nobody hears again.
@@ -84,7 +84,7 @@ async def test_news_that_no_offer_brought_are_pulled(autojump_clock, no_pull: No
 
 
 @pytest.mark.slow
-async def test_without_gossip_the_next_pull_brings_them(
+async def test_periodic_pull_delivers_records_without_gossip(
     autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("virtual_time_nodes.GOSSIP", False)
@@ -94,7 +94,7 @@ async def test_without_gossip_the_next_pull_brings_them(
 
 
 @pytest.mark.slow
-async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump_clock, no_pull: None) -> None:
+async def test_consumer_learns_of_new_version_without_requesting_it(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         asset = "clinic-north.example/plain/a"
 
@@ -112,7 +112,7 @@ async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump_clock, 
 
 
 @pytest.mark.slow
-async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> None:
+async def test_only_missing_records_in_notice_are_requested(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         said = tells(world, nodes, NORTH)
         south = nodes[SOUTH]
@@ -123,7 +123,7 @@ async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> N
         assert find_missing_records(south.core, NORTH, other).records == (sha256(b"other"),)
 
 
-async def test_a_notice_of_another_coalition_says_nothing(autojump_clock) -> None:
+async def test_notice_from_other_coalition_or_nonmember_is_ignored(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[SOUTH].core
         head = PartitionHead("clinic-north.example/patients", 0, sha256(b"it"))
@@ -138,7 +138,7 @@ async def test_a_notice_of_another_coalition_says_nothing(autojump_clock) -> Non
         assert find_missing_records(core, "stranger.example", stranger).records == ()
 
 
-async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
+async def test_head_announcement_is_accepted_only_from_its_writer(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[BOARD].core
         head = PartitionHead("clinic-north.example/patients", 7, sha256(b"it"))
@@ -149,7 +149,7 @@ async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
 
 @pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize("data", [b"", b"\x80", b"\xc0", b"\x81\xa6notice\xa5heads", b"x" * 20_000])
-async def test_garbage_is_no_notice_and_harms_nobody(autojump_clock, data: bytes) -> None:
+async def test_malformed_notice_is_rejected_without_disrupting_gossip(autojump_clock, data: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_notice(data)
     async with four() as (world, nodes):
@@ -159,7 +159,9 @@ async def test_garbage_is_no_notice_and_harms_nobody(autojump_clock, data: bytes
 
 
 @pytest.mark.slow
-async def test_names_that_nobody_has_cost_one_request(autojump_clock, no_pull: None) -> None:
+async def test_notice_with_nonexistent_record_ids_does_not_block_gossip(
+    autojump_clock, no_pull: None
+) -> None:
     async with four() as (world, nodes):
         invented = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
         nodes[SOUTH].transport.gossip.publish(
@@ -168,7 +170,7 @@ async def test_names_that_nobody_has_cost_one_request(autojump_clock, no_pull: N
         await news_reach_all(world, nodes, 20)
 
 
-def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
+def test_queued_records_are_announced_in_fifo_order() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(3 * NOTICE_RECORDS_MAX // 2))
     pending.add(Announcement(ids, ()))
@@ -177,7 +179,7 @@ def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
     assert not pending
 
 
-def test_of_a_slot_the_newest_head_is_told() -> None:
+def test_only_newest_head_of_slot_is_announced() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     old, new = (PartitionHead("north.example/a", number, sha256(bytes([number]))) for number in (1, 2))
     pending.add(Announcement((), (old,)))
@@ -185,7 +187,7 @@ def test_of_a_slot_the_newest_head_is_told() -> None:
     assert decode_notice(pending.pop_notice()).heads == (new,)
 
 
-def test_a_notice_fits_its_bound_however_long_the_names() -> None:
+def test_notice_stays_within_size_limit_with_long_names() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     name = "north.example/" + "a" * 120 + "/" + "b" * 120
     heads = [PartitionHead(name, 0, sha256(bytes([i])), f"{i:0255}") for i in range(4 * NOTICE_HEADS_MAX)]
@@ -198,7 +200,7 @@ def test_a_notice_fits_its_bound_however_long_the_names() -> None:
     assert told == heads
 
 
-def test_what_waits_is_bounded() -> None:
+def test_full_announcement_queue_drops_oldest_records() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(PENDING_MAX + 5))
     pending.add(Announcement(ids, ()))
@@ -209,7 +211,7 @@ def test_what_waits_is_bounded() -> None:
 
 
 @pytest.mark.slow
-async def test_nobody_tells_faster_than_the_pace(autojump_clock, no_pull: None) -> None:
+async def test_notices_are_rate_limited(autojump_clock, no_pull: None) -> None:
     async with four() as (_, nodes):
         times: list[float] = []
         real = nodes[NORTH].transport.gossip.publish

@@ -81,7 +81,7 @@ def north(nodes):
     return nodes[NORTH]
 
 
-async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump_clock) -> None:
+async def test_invalidated_version_is_rolled_back_and_descendants_are_tainted(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(WARY))
     async with run_virtual_nodes(world) as nodes:
         north, institute, south, board = (nodes[name] for name in (NORTH, INSTITUTE, SOUTH, BOARD))
@@ -106,7 +106,7 @@ async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(au
         assert "input_marked_unseen" in {cause.code for cause in answer.causes}
 
 
-async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, north):
+async def test_generation_numbers_keep_increasing_after_rollback(autojump_clock, world, nodes, north):
     first = await materialize_version(north, world, "plain/a")
     second = await materialize_version(north, world, "plain/a", run="2")
     await publish_verification(north, second)
@@ -124,9 +124,7 @@ async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, nort
 
 
 @pytest.mark.quick
-async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which_to_put_back(
-    autojump_clock, world, north
-):
+async def test_read_of_invalidated_version_is_refused_with_version_to_restore(autojump_clock, world, north):
     first = await materialize_version(north, world, "plain/a")
     before = await request_permit(north, world, "plain/b", A)
     second = await materialize_version(north, world, "plain/a", run="2")
@@ -160,7 +158,7 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
 
 
 @pytest.mark.parametrize("why", ["first", "irreversible", "both_failed"])
-async def test_what_cannot_be_put_back_is_in_quarantine(autojump_clock, why, world, nodes, north):
+async def test_version_is_quarantined_when_rollback_is_impossible(autojump_clock, why, world, nodes, north):
     last = before = await materialize_version(north, world, "plain/a", reversible=why != "irreversible")
     if why != "first":
         last = await materialize_version(north, world, "plain/a", run="2", reversible=why != "irreversible")
@@ -179,7 +177,7 @@ async def test_what_cannot_be_put_back_is_in_quarantine(autojump_clock, why, wor
     assert anew.body.previous == last
 
 
-async def test_an_owner_of_the_input_has_its_descendants_taken_back(autojump_clock, world, nodes):
+async def test_input_owner_can_trigger_rollback_of_derived_version(autojump_clock, world, nodes):
     """North owns a part of what the institute makes from its data, verifies it by itself, and is heard."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
@@ -191,7 +189,7 @@ async def test_an_owner_of_the_input_has_its_descendants_taken_back(autojump_clo
     assert get_version_state(institute, again) == "rolled_back"
 
 
-async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
+async def test_invalidation_by_non_owner_has_no_effect(autojump_clock, world, nodes):
     north, south = nodes[NORTH], nodes[SOUTH]
     first = await materialize_version(north, world, "plain/a")
     second = await materialize_version(north, world, "plain/a", run="2")
@@ -206,7 +204,7 @@ async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
     assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
 
 
-async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) -> None:
+async def test_passing_recheck_removes_taint_from_descendants(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(WARY))
     async with run_virtual_nodes(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]
@@ -235,7 +233,7 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) ->
         assert again.outcome == "execute"
 
 
-async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world, north):
+async def test_only_checks_can_read_version_that_failed_a_check(autojump_clock, world, north):
     a = await materialize_version(north, world, "plain/a")
     content = b"plain/a 1"
     form = ReadRequest("", A, sha256(content).hex(), len(content))
@@ -253,14 +251,14 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world
     assert not admitted(to_check=True), "what was verified and failed is read by nobody"
 
 
-async def test_a_warning_of_a_check_bars_nobody(autojump_clock, world, nodes, north):
+async def test_failed_check_with_warn_severity_does_not_block_steps(autojump_clock, world, nodes, north):
     a = await materialize_version(north, world, "plain/a")
     form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
     await north.service.call(lambda: verifications.record_check_result(north.core, form))
     assert (await request_permit(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
 
-async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_return(
+async def test_version_invalidated_while_writer_was_down_is_rolled_back_on_restart(
     autojump_clock, world, nodes
 ):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
@@ -282,7 +280,7 @@ async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_retur
     assert len(fourth.core.record_set.state.list_by_kind("actuation")) == before, "it is said once"
 
 
-async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump_clock, world, nodes):
+async def test_version_fetched_after_its_input_was_invalidated_is_tainted(autojump_clock, world, nodes):
     """A permit was there before the input was found wrong, and its actuation is carried in late."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
@@ -299,7 +297,9 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
     assert len(north.core.record_set.state.list_by_kind("observation")) >= len(north_marks)
 
 
-async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_descendants_are_tainted_in_batches(
+    autojump_clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
@@ -313,7 +313,7 @@ async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch:
 
 
 @pytest.mark.quick
-async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
+async def test_only_committed_versions_can_be_verified(autojump_clock, world, north):
     a = await materialize_version(north, world, "plain/a")
     said = await publish_verification(north, a)
     await advance_time_until(lambda: get_version_state(north, a) == "quarantined")
@@ -341,7 +341,7 @@ async def let_pass(seconds: float) -> None:
         await trio.sleep_forever()
 
 
-async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump_clock, world, north):
+async def test_rollback_skips_quarantined_version(autojump_clock, world, north):
     """Of three the second was found wrong while the third stood; when that is, too, the first one stands."""
     first, second, third = [
         await materialize_version(north, world, "plain/a", run=run) for run in ("1", "2", "3")
@@ -354,7 +354,7 @@ async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump_clock
     assert (get_version_state(north, third), get_head_id(north, A)) == ("rolled_back", first)
 
 
-async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clock, world, north):
+async def test_rollback_does_not_restore_version_with_failed_check(autojump_clock, world, north):
     first = await materialize_version(north, world, "plain/a")
     second = await materialize_version(north, world, "plain/a", run="2")
     form = CheckRequest("plain/a", first.hex(), "rows_there", passed=False)
@@ -364,7 +364,7 @@ async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clo
     assert (get_version_state(north, second), get_head_id(north, A)) == ("quarantined", second)
 
 
-async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes):
+async def test_rollback_record_from_non_writer_is_ignored(autojump_clock, world, nodes):
     """An owner bars it; which version is the newest is its writer's to say."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
@@ -387,7 +387,7 @@ async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes)
     assert get_version_state(north, again) == "promoted"
 
 
-async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(autojump_clock, world, nodes):
+async def test_only_owners_taint_descendant_when_its_writer_is_down(autojump_clock, world, nodes):
     north, institute, board = nodes[NORTH], nodes[INSTITUTE], nodes[BOARD]
     await materialize_version(north, world, "plain/a")
     a = await materialize_version(north, world, "plain/a", run="2")
@@ -408,7 +408,7 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
     assert marks_by(north, b) == [NORTH]
 
 
-async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
+async def test_owner_taints_descendant_that_it_receives_late(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     a = await materialize_version(north, world, "plain/a", run="2")
@@ -425,7 +425,7 @@ async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
     await advance_time_until(lambda: marks_by(north, b) == [NORTH])
 
 
-async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_clock, world, nodes):
+async def test_taint_is_not_revoked_while_input_record_is_missing(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     a = await materialize_version(north, world, "plain/a")
     b = await materialize_version(institute, world, "plain/b", A)
@@ -444,7 +444,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_
 
 
 @pytest.mark.quick
-def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_rechecks_schedule_wakeup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 1)
     world = MemoryCoalition(FOUR_MEMBERS)
     south = world[SOUTH]

@@ -76,7 +76,7 @@ def said_by(core: CoalitionCore, member: str) -> int:
     return sum(r.member == member for kind in ("observation", "revocation") for r in held.list_by_kind(kind))
 
 
-def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_end() -> None:
+def test_repeated_failure_and_revocation_cause_bounded_number_of_taints() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core, source, made = used(world, 2)
     south, core.clock = world[SOUTH], Passing()
@@ -92,7 +92,7 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
     assert said_by(core, NORTH) == len(made) * (2 * TAINT_RECORDS_MAX - 1)
 
 
-def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from_it(
+def test_report_from_non_owner_does_not_trigger_descendant_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
@@ -106,7 +106,7 @@ def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from
     assert said_by(core, NORTH) == len(made)
 
 
-def test_a_version_whose_header_is_full_is_barred_and_ends_no_node() -> None:
+def test_invalidating_version_with_full_header_does_not_crash_node() -> None:
     """Owners of inputs say what restrictions stand in the header of what is made from them."""
     world = MemoryCoalition(FOUR_MEMBERS)
     north, core = world[NORTH], create_standalone_core(world, NORTH)

@@ -223,7 +223,7 @@ PLACES: dict[str, Callable[[Any], tuple[Any, ...]]] = {
 }
 
 
-async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool) -> None:
+async def test_requester_recovers_from_sigkill_at_each_boundary(*, thorough: bool) -> None:
     async with site(NORTH, SOUTH, INSTITUTE, BOARD) as here:
         house = await here.victim.start()
         await publish_automation_credential(house)
@@ -239,7 +239,7 @@ async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool
         assert heads["actuations"]
 
 
-async def test_a_voters_process_is_killed_at_each_boundary() -> None:
+async def test_voter_recovers_from_sigkill_at_each_boundary() -> None:
     """With one member down nothing is decided without it."""
     async with site(SOUTH, NORTH, INSTITUTE) as here:
         house = await here.victim.start()

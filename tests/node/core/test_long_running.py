@@ -72,7 +72,9 @@ def news(core: CoalitionCore) -> None:
     core.process_timers()
 
 
-async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.testing.MockClock) -> None:
+async def test_memory_and_cpu_cost_depend_only_on_active_intents(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     # Those of tests before this one, which are held so that their number stays.
     others = intents_in_memory()
     world = MemoryCoalition()
@@ -94,7 +96,9 @@ async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.tes
         assert calls(north.create_restarted_node().core.resume_intents) == few
 
 
-async def test_nothing_of_a_decision_stays_in_memory(autojump_clock: trio.testing.MockClock) -> None:
+async def test_records_of_finished_decision_are_evicted_from_memory(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         north, holdings = nodes[NORTH], [node.core.record_set for node in nodes.values()]
@@ -116,7 +120,7 @@ async def test_nothing_of_a_decision_stays_in_memory(autojump_clock: trio.testin
         assert not north.service._wake_times
 
 
-async def test_an_old_intent_is_answered_as_a_new_one(
+async def test_intent_response_is_unchanged_after_eviction_or_restart(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever became of it, and whether it is no more in memory or of a process before this one."""
@@ -170,7 +174,9 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         nursery.cancel_scope.cancel()
 
 
-async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.MockClock) -> None:
+async def test_work_can_start_under_permit_evicted_from_memory(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     """It is found by its step, begun, and asked for again after its permit ran out, however many came after it."""
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
@@ -198,7 +204,7 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
         assert decisions.resolve_step_decision(north.core, bytes.fromhex(again.intent)).permit == again.permit
 
 
-async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since(
+async def test_deferred_intent_resumes_after_restart_despite_many_newer_decisions(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()

@@ -67,7 +67,7 @@ def decisions(store: Any) -> set[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False], ids=["backup", "no-backup"])
-async def test_a_restored_node_gets_its_own_decisions_back(
+async def test_restored_node_recovers_its_own_decisions(
     autojump_clock: trio.testing.MockClock, *, kept: bool
 ) -> None:
     world = MemoryCoalition()
@@ -126,7 +126,7 @@ def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
     return found
 
 
-def test_a_new_store_has_lost_nothing_and_one_that_replaces_another_everything() -> None:
+def test_recovery_window_is_minimal_for_new_store_and_full_for_replacement() -> None:
     new, replacing = (
         create_standalone_core(MemoryCoalition(), NORTH),
         create_standalone_core(MemoryCoalition(), NORTH),
@@ -136,7 +136,7 @@ def test_a_new_store_has_lost_nothing_and_one_that_replaces_another_everything()
     assert determine_loss_start_time(replacing) == START - YEAR - MARGIN_S
 
 
-async def test_records_that_a_node_writes_after_its_start_are_not_lost(
+async def test_recovery_window_is_fixed_at_node_startup(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     node = VirtualTimeNode(MemoryCoalition()[NORTH], MemoryNetwork(Random(1)), TrioClock())
@@ -165,7 +165,7 @@ class SlowPeer:
         return encode_frame(PageFrame(bytes(16), 0))
 
 
-async def test_pulls_do_not_wait_until_all_lost_records_are_back(
+async def test_pulls_continue_during_record_recovery(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     south, peer = create_standalone_core(MemoryCoalition(), SOUTH), SlowPeer()
@@ -178,7 +178,7 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
     assert peer.pages > 2
 
 
-def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
+def test_paginated_recovery_returns_only_lost_records() -> None:
     world = MemoryCoalition()
     north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
     # A hundred share each second, and between the two times lie several windows.
@@ -191,7 +191,7 @@ def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     assert regained(north, south) == []
 
 
-def test_one_answer_covers_a_day() -> None:
+def test_recovery_response_covers_one_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
     world = MemoryCoalition()
     south, record = create_standalone_core(world, SOUTH), world[NORTH].intent("plain/a", at=START)
@@ -200,7 +200,7 @@ def test_one_answer_covers_a_day() -> None:
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
 
 
-def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
+def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
     world = MemoryCoalition()
     north = create_standalone_core(world, NORTH)
     north.node_versions["peer"] = "1"
@@ -214,7 +214,7 @@ def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
     assert times[1:] == [START, START - WINDOW_S, START - 2 * WINDOW_S]
 
 
-def test_earlier_releases_are_asked_for_pages_alone() -> None:
+def test_lost_records_are_not_requested_from_older_releases() -> None:
     """They say no version."""
     world = MemoryCoalition()
     north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
@@ -229,7 +229,7 @@ def test_earlier_releases_are_asked_for_pages_alone() -> None:
     assert shown["versions"] == [__version__]
 
 
-def test_a_peer_whose_certificate_has_ended_gets_no_lost_records() -> None:
+def test_peer_with_expired_certificate_cannot_fetch_lost_records() -> None:
     request = encode_frame(FeedFrame(lost=HistoryCursor(at=1)))
     answer = decode_response(
         handle_peer_request(create_standalone_core(MemoryCoalition(), SOUTH), request, PEER, only_feed=True)

@@ -31,7 +31,7 @@ DEATHS, THOROUGH_DEATHS = 4, 100
 
 
 @pytest.mark.slow
-def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thorough: bool) -> None:
+def test_machine_failure_causes_no_lost_or_conflicting_records(*, thorough: bool) -> None:
     """`machine_failure_trial` has the checks. COMITY_SEED chooses other moments for the kills."""
     if os.geteuid() != 0:
         skip_or_fail_in_ci("a volume that loses unsynced writes needs root")
@@ -68,7 +68,7 @@ def service_on(world: MemoryCoalition, store: CrashableMemoryStore) -> Coalition
     return CoalitionService(core, InlineRunner())
 
 
-async def test_a_machine_whose_clock_is_behind_gives_no_second_vote() -> None:
+async def test_restarted_node_with_slow_clock_does_not_vote_twice() -> None:
     world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
     effects = world[NORTH].requester.handle(START, IntentFiled(world[NORTH].intent("plain/a"), ()))
     (asked,) = (
@@ -81,7 +81,7 @@ async def test_a_machine_whose_clock_is_behind_gives_no_second_vote() -> None:
     assert await new.call(new.core.evaluate_vote_request, asked) == DeclineFrame(code="voted_before")
 
 
-async def test_a_record_is_synced_even_if_its_request_ends_with_an_error() -> None:
+async def test_record_is_synced_even_if_request_fails() -> None:
     world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
     service, record = service_on(world, store), world[SOUTH].intent("plain/a")
 

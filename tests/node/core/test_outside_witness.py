@@ -91,7 +91,7 @@ async def set_back(home, witness, *, without_checkpoints=False):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", [4, 1])
-async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, witness, kind, monkeypatch):
+async def test_external_witness_cosigns_log_after_registration(place, witness, kind, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
     monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     home = home_with(place, witness, f"{witness.url}/", kind)
@@ -119,7 +119,7 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
 
 
 @pytest.mark.quick
-async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, witness):
+async def test_dishonest_witness_cannot_stop_node_or_inject_messages(place, witness):
     home, stranger = home_with(place, witness), HttpWitness()
     echo = f"{PREFIX} \x1b[31m".encode()
 
@@ -168,9 +168,7 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
 
 
 @pytest.mark.parametrize("without_checkpoints", [False, True])
-async def test_the_nodes_own_signature_at_the_witness_shows_that_its_disk_was_set_back(
-    place, witness, without_checkpoints
-):
+async def test_node_detects_reverted_disk_from_own_checkpoint_at_witness(place, witness, without_checkpoints):
     home = home_with(place, witness, more=f'monitor = "{witness.url}/public"')
     await set_back(home, witness, without_checkpoints=without_checkpoints)
     signed = execute_sql(home.store, "SELECT size FROM checkpoints")
@@ -181,7 +179,7 @@ async def test_the_nodes_own_signature_at_the_witness_shows_that_its_disk_was_se
     assert all(path.startswith(f"{PREFIX}/public/") for path, body in witness.asked if not body)
 
 
-async def test_a_witness_that_shows_no_checkpoint_only_refuses_another_history(place, witness):
+async def test_witness_refusal_without_checkpoint_does_not_stop_node(place, witness):
     home = home_with(place, witness)
     await set_back(home, witness)
     witness.shown = 404, b""
@@ -195,7 +193,7 @@ async def test_a_witness_that_shows_no_checkpoint_only_refuses_another_history(p
     assert is_stopped(home)
 
 
-async def test_a_new_key_does_not_hide_the_records_that_a_witness_has_seen(place, witness):
+async def test_key_renewal_does_not_hide_loss_of_witnessed_records(place, witness):
     home = home_with(place, witness)
     await set_back(home, witness)
     (earlier,) = witness.notes
@@ -211,7 +209,7 @@ async def test_a_new_key_does_not_hide_the_records_that_a_witness_has_seen(place
     assert (lost["log"], lost["signed"]) == (earlier, witness.size(earlier))
 
 
-async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatch):
+async def test_node_closes_connection_on_endless_witness_response(place, witness, monkeypatch):
     async def told():
         return await trio.to_thread.run_sync(lambda: witness.drips.get(timeout=DEADLINE_S))
 
@@ -232,7 +230,7 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
         assert [await told(), await told()] == ["begun", "ended"]
 
 
-async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certificate(place, monkeypatch):
+async def test_https_witness_uses_proxy_and_requires_trusted_certificate(place, monkeypatch):
     with (
         run_http_witness(lambda server: enable_tls(server, place, "witness.example")) as witness,
         run_proxy(
@@ -247,7 +245,7 @@ async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certifica
     assert {line for line, _ in between.asked} == {"CONNECT witness.example:443 HTTP/1.1"}
 
 
-def test_a_restored_node_has_its_witnesses(place):
+def test_restore_preserves_witness_configuration(place):
     home = home_with(place, HttpWitness(url="http://127.0.0.1:1"))
     run_comity("node", "backup", place / "backup.tar", "--home", home.path)
     run_comity(

@@ -56,7 +56,7 @@ def waits(node: VirtualTimeNode) -> set[str]:
     return {row["intent"] for row in list_waiting(node.core)}
 
 
-async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
+async def test_approval_under_partner_credential_reaches_requester(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()
@@ -79,7 +79,7 @@ async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
         await advance_time_until(lambda: nodes[INSTITUTE].core.record_set.get(record.id))
 
 
-async def test_who_voted_reads_that_a_partner_was_refused(autojump_clock: trio.testing.MockClock) -> None:
+async def test_voter_sees_that_partner_intent_was_refused(autojump_clock: trio.testing.MockClock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         south = nodes[SOUTH]
@@ -90,7 +90,7 @@ async def test_who_voted_reads_that_a_partner_was_refused(autojump_clock: trio.t
         )
 
 
-async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
+async def test_approval_request_is_unlisted_after_input_owner_leaves(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()
@@ -124,7 +124,7 @@ async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
 
 
 @pytest.mark.slow
-async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organizations(
+async def test_partner_issued_credentials_do_not_hide_own_credential_for_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()
@@ -141,7 +141,7 @@ async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organiza
 
 
 @pytest.mark.slow
-async def test_what_waits_for_people_is_hidden_by_nothing_newer(
+async def test_pending_approval_is_not_evicted_by_other_members_newer_requests(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.core.pending_approvals.INTENTS_PER_MEMBER_MAX", 2)
@@ -164,7 +164,7 @@ async def test_what_waits_for_people_is_hidden_by_nothing_newer(
         assert len(waits(again)) == 3
 
 
-async def test_what_waits_for_people_is_hidden_by_no_long_list(
+async def test_pending_approval_stays_listed_when_list_is_truncated(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.views.waiting_list.LISTED_MAX", 3)
@@ -183,7 +183,7 @@ def holds_intents(node: VirtualTimeNode, count: int) -> bool:
     return len(node.core.store.find_by_kind("intent")) == count
 
 
-async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: trio.testing.MockClock) -> None:
+async def test_why_finds_older_intent_among_newer_ones(autojump_clock: trio.testing.MockClock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         asked = await submit_and_wait(nodes[INSTITUTE], world, build_step_request("pooled"))
@@ -201,7 +201,7 @@ def told(node: VirtualTimeNode, teller: IntentChangeDetector) -> list[str]:
     return [each.event for each in found]
 
 
-async def test_whose_people_approved_hears_what_came_of_it(
+async def test_approving_member_is_notified_of_decision(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = MemoryCoalition()
@@ -242,7 +242,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
 
 
 @pytest.mark.slow
-async def test_of_many_refusals_at_once_each_is_told(autojump_clock: trio.testing.MockClock) -> None:
+async def test_every_refusal_in_burst_produces_notification(autojump_clock: trio.testing.MockClock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         teller = IntentChangeDetector()

@@ -64,7 +64,7 @@ def certified(
 
 
 @pytest.mark.slow
-def test_member_with_more_nodes_than_anybody_connects_with() -> None:
+def test_member_with_too_many_nodes_is_limited_to_its_newest() -> None:
     """Its newest few are peers, and everybody else stays one."""
     world = MemoryCoalition()
     south = world[SOUTH]
@@ -79,7 +79,7 @@ def test_member_with_more_nodes_than_anybody_connects_with() -> None:
     assert names - HONEST == {f"spiffe://{SOUTH}/node/{name}" for name in newest}
 
 
-def test_certificates_of_one_node_are_one_node_and_the_newest_counts() -> None:
+def test_newest_valid_certificate_of_each_node_is_used() -> None:
     world = MemoryCoalition()
     south = world[SOUTH]
     renewed = [
@@ -99,7 +99,7 @@ def test_certificates_of_one_node_are_one_node_and_the_newest_counts() -> None:
     assert said[f"spiffe://{SOUTH}/node/n1"] == sha256(f"n1 {len(renewed) - 2}".encode())
 
 
-def test_member_that_certifies_anothers_transport_key() -> None:
+def test_certifying_another_members_transport_key_does_not_displace_it() -> None:
     """Neither the one whose key it is nor we lose a connection by it."""
     world = MemoryCoalition()
     south = world[SOUTH]
@@ -115,7 +115,7 @@ def test_member_that_certifies_anothers_transport_key() -> None:
             assert {peer.name for peer in validate_peers(peers, transport_key(NORTH)).values()} >= HONEST
 
 
-def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
+def test_suspended_node_becomes_peer_again_when_suspension_expires() -> None:
     world = MemoryCoalition()
     certificate = world[BOARD].certificate
     by_another = world[SOUTH].suspend(certificate.id, START + 50)
@@ -124,7 +124,7 @@ def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
         assert (f"spiffe://{BOARD}/node/n1" in {peer.name for peer in build_peer_list(core, {})}) is is_peer
 
 
-def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
+def test_node_with_expired_certificate_stays_peer_to_deliver_renewal() -> None:
     """Only if its member has no other node, and nobody took the certificate back."""
     world = MemoryCoalition()
     south, node = world[SOUTH], f"spiffe://{SOUTH}/node/n1"
@@ -141,7 +141,7 @@ def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
     assert {peer.name for peer in build_peer_list(core, {})} == {f"spiffe://{INSTITUTE}/node/n1", node}
 
 
-def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has_ended() -> None:
+def test_dismissed_member_stays_former_peer_after_certificate_expires() -> None:
     world, others = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
     core, node = north_knows(world), f"spiffe://{BOARD}/node/n1"
     epoch = build_next_epoch(world, START, signers=others, certificate="ballot", without=(BOARD,))
@@ -156,7 +156,7 @@ def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has
 
 
 @pytest.mark.parametrize("more", [ADDRESS, "/ip6/2001:db8::1%eth0/tcp/1", "/ip4/192.0.2.1/tcp/0", "words"])
-def test_unusable_and_surplus_addresses_are_left_out(more: str) -> None:
+def test_invalid_and_excess_addresses_are_dropped(more: str) -> None:
     known = dict.fromkeys(HONEST, (more, *[ADDRESS] * 8))
     peers = build_peer_list(north_knows(MemoryCoalition()), known)
     assert {peer.addresses for peer in peers if peer.name in HONEST} == {(ADDRESS,) * 8}

@@ -67,7 +67,7 @@ def answered(core: CoalitionCore, request: bytes) -> PeerResponse:
 # Epochs
 
 
-def test_epoch_that_begins_later_is_stored_and_waited_for(store: Store) -> None:
+def test_future_epoch_is_stored_and_activated_on_schedule(store: Store) -> None:
     world = MemoryCoalition()
     clock = ManualClock(START)
     core = core_of(world, NORTH, store, clock)
@@ -88,7 +88,7 @@ def test_epoch_that_begins_later_is_stored_and_waited_for(store: Store) -> None:
     assert any(isinstance(item, GovernanceChanged) for item in core.drain_outbox())
 
 
-def test_epoch_is_still_waited_for_after_a_restart(store: Store) -> None:
+def test_future_epoch_is_still_scheduled_after_restart(store: Store) -> None:
     world = MemoryCoalition()
     core_of(world, NORTH, store, ManualClock(START)).accept_epoch(build_next_epoch(world, BEGINS))
     clock = ManualClock(START + 10)
@@ -102,7 +102,7 @@ def test_epoch_is_still_waited_for_after_a_restart(store: Store) -> None:
     assert late.record_set.epoch.number == 1
 
 
-def test_more_epochs_than_may_wait_are_taken_when_the_first_have_begun() -> None:
+def test_epochs_beyond_pending_limit_are_adopted_once_earlier_ones_begin() -> None:
     world, clock = MemoryCoalition(), ManualClock(START)
     core, last = core_of(world, NORTH, MemoryStore(), clock), world.genesis
     for number in range(FUTURE_EPOCHS_MAX + 1):
@@ -116,7 +116,7 @@ def test_more_epochs_than_may_wait_are_taken_when_the_first_have_begun() -> None
     assert core.record_set.newest_epoch.id == last.id
 
 
-def test_epoch_that_waits_travels_on(store: Store) -> None:
+def test_future_epoch_is_included_in_feed(store: Store) -> None:
     """Whoever pulls learns of it before it begins."""
     from comity.protocol.exchange.frames import FeedFrame
 
@@ -131,7 +131,7 @@ def test_epoch_that_waits_travels_on(store: Store) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("gossip")
-async def test_nodes_begin_an_epoch_by_themselves_when_it_is_time(
+async def test_nodes_activate_future_epoch_automatically(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     world = MemoryCoalition()
@@ -173,7 +173,7 @@ def lineage(world: MemoryCoalition) -> list[SignedRecord]:
 
 
 @pytest.mark.slow
-def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
+def test_slot_conflict_is_detected_after_restart(store: Store) -> None:
     """A writer that contradicts itself is not forgiven for a voter's restart."""
     world = MemoryCoalition()
     one, two = twins(world)
@@ -185,7 +185,7 @@ def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> None:
+def test_slot_conflict_from_vote_request_is_detected_after_restart(store: Store) -> None:
     world = MemoryCoalition()
     institute = world[INSTITUTE]
     one, two = twins(world)
@@ -200,7 +200,7 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
     assert rivals(again, two) == [one.id]
 
 
-def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_slots_are_reloaded_from_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     from comity.attestation.state_machines import record_set as module
 
     monkeypatch.setattr(module, "CACHED_SLOTS_MAX", 1)
@@ -214,7 +214,7 @@ def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch
     assert len(core.record_set._slots) == 1
 
 
-def test_of_many_rivals_the_first_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slot_conflicts_are_capped_to_lowest_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     from comity.attestation.state_machines import record_set as module
 
     monkeypatch.setattr(module, "SLOT_RIVALS_MAX", 3)
@@ -233,7 +233,7 @@ def test_of_many_rivals_the_first_are_remembered(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("by", ["ask", "own", "record"])
-def test_the_first_run_under_a_ticket_is_known_after_a_restart(store: Store, by: str) -> None:
+def test_first_run_under_ticket_is_remembered_after_restart(store: Store, by: str) -> None:
     """However its intent came: with another member's ask, by this node itself, or as a record."""
     world = MemoryCoalition()
     institute = world[INSTITUTE]
@@ -269,7 +269,7 @@ def test_the_first_run_under_a_ticket_is_known_after_a_restart(store: Store, by:
 # Rounds
 
 
-def test_a_round_that_was_asked_before_a_restart_is_not_asked_again(store: Store) -> None:
+def test_vote_round_is_not_reused_after_restart(store: Store) -> None:
     """Also where the clock was set back meanwhile, so that the process seems to have begun earlier."""
     world = MemoryCoalition()
     intent = world[NORTH].intent("plain/a")
@@ -291,7 +291,7 @@ def test_a_round_that_was_asked_before_a_restart_is_not_asked_again(store: Store
     assert len(rounds) == len(set(rounds)) == 2
 
 
-def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> None:
+def test_second_vote_request_for_stored_round_is_not_sent(store: Store) -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     intent = north.intent("plain/a")

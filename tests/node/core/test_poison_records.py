@@ -20,12 +20,12 @@ pytestmark = pytest.mark.usefixtures("gossip")
 NO_ACTION = '@id("x") permit(principal, action in [], resource);'
 
 
-def test_a_rule_about_no_action_is_a_problem_of_the_text() -> None:
+def test_rule_with_empty_action_list_raises_decode_error() -> None:
     with pytest.raises(DecodeError, match=r"type_wrong"):
         compile_rules(NO_ACTION)
 
 
-async def test_a_record_that_breaks_its_reader_ends_no_node(
+async def test_record_that_crashes_its_reader_does_not_stop_node(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A defect that nobody has found yet is no switch that turns off every node but the liar's.
@@ -69,7 +69,7 @@ def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:
         node.core.store.put([record], own=True)
 
 
-async def test_a_failing_disk_is_no_unbearable_record(
+async def test_store_error_during_admission_is_not_swallowed(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store that fails while records are admitted ends the node: it is not taken for a record's fault."""

@@ -52,7 +52,7 @@ def slot(node: VirtualTimeNode, made: bytes) -> tuple[int, bytes | None]:
 
 
 @pytest.mark.slow
-async def test_production_goes_on_beside_a_preview(autojump_clock) -> None:
+async def test_production_and_preview_keep_separate_version_chains(autojump_clock) -> None:
     world = world_with_previews(NORTH)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -81,7 +81,7 @@ async def test_production_goes_on_beside_a_preview(autojump_clock) -> None:
 
 
 @pytest.mark.slow
-async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump_clock) -> None:
+async def test_revoked_preview_falls_back_to_production_version(autojump_clock) -> None:
     """Its data are deleted, and a later preview of the same name begins with production's."""
     world = world_with_previews(NORTH)
     async with run_virtual_nodes(world) as nodes:
@@ -93,7 +93,7 @@ async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump_clock) -
         assert (newest(north, A, PREVIEW), newest(north, A)) == (first, first)
 
 
-async def test_a_check_in_a_preview_is_told_to_look_there(autojump_clock) -> None:
+async def test_check_in_preview_reads_preview_version(autojump_clock) -> None:
     world = world_with_previews(NORTH)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -115,7 +115,7 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump_clock) -> Non
 
 
 @pytest.mark.slow
-async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_clock) -> None:
+async def test_partner_sees_preview_versions_only_within_same_preview(autojump_clock) -> None:
     world = world_with_previews(NORTH, INSTITUTE)
     async with run_virtual_nodes(world) as nodes:
         north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
@@ -137,7 +137,7 @@ async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_cloc
         ]
 
 
-def test_a_credential_for_a_preview_turns_no_other_run_into_one() -> None:
+def test_preview_credential_is_not_default_for_production_runs() -> None:
     world = world_with_previews(NORTH)
     main = world[NORTH].credentials["automation/main"][1]
     core = create_standalone_core(world, NORTH)
@@ -149,7 +149,7 @@ def test_a_credential_for_a_preview_turns_no_other_run_into_one() -> None:
     assert automation_credentials.get_default_credential_id(core) is None
 
 
-def test_whoever_has_only_previews_works_in_them() -> None:
+def test_node_with_only_preview_credential_defaults_to_preview() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     world.common = [r for r in world.common if r.header.kind != "credential"]
     world.common.append(
@@ -162,7 +162,9 @@ def test_whoever_has_only_previews_works_in_them() -> None:
     assert automation_credentials.is_isolated_environment(core, "preview/isolated")
 
 
-async def test_a_store_of_before_gives_production_its_version_back(autojump_clock, tmp_path: Path) -> None:
+async def test_legacy_store_restores_production_head_replaced_by_preview(
+    autojump_clock, tmp_path: Path
+) -> None:
     """A preview had taken its place there."""
     world, path = world_with_previews(NORTH), tmp_path / "home" / "store.db"
     async with run_virtual_nodes(world) as nodes:

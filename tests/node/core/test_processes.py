@@ -29,7 +29,7 @@ def coalition(request: pytest.FixtureRequest) -> Iterator[dict[str, Organization
         yield members
 
 
-def test_four_processes_decide_together(coalition: dict[str, OrganizationProcess]) -> None:
+def test_four_node_processes_decide_steps_together(coalition: dict[str, OrganizationProcess]) -> None:
     north, south, institute = (coalition[member] for member in (NORTH, SOUTH, INSTITUTE))
     for organization in coalition.values():
         said = organization.run_command("node", "status", "--until", "all", "--within", "30")

@@ -14,7 +14,7 @@ LONG = 400
 """Each record here has more bytes."""
 
 
-def test_what_is_let_go_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_records_are_reloaded_from_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_records, "RECENT_BYTES_MAX", HELD * LONG)
     world = MemoryCoalition()
     core, south = create_standalone_core(world, NORTH), world[SOUTH]

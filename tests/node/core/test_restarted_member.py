@@ -45,7 +45,7 @@ def standing(node: VirtualTimeNode, intent: bytes) -> str:
     return tracked.status if tracked is not None else ""
 
 
-async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, world, nodes, nursery):
+async def test_restarted_quorum_decides_within_seconds(autojump_clock, world, nodes, nursery):
     """Two of four come back at once: both say that they are starting, and are asked again when they vote."""
     for name in (SOUTH, BOARD):
         await nodes[name].stop()
@@ -62,7 +62,7 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, wor
 
 
 @pytest.mark.slow
-async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
+async def test_member_that_always_reports_starting_causes_bounded_fast_retries(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A liar cannot use up the asks of an intent: after a few early ones they come with growing pauses."""
@@ -90,7 +90,7 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
 
 
 @pytest.mark.parametrize("kept", [True, False])
-async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock, world, nodes, kept):
+async def test_head_advances_however_materialization_record_arrives(autojump_clock, world, nodes, kept):
     """Also one that came attached to an ask, and was therefore held before its writer was asked for its head."""
     north, south = nodes[NORTH], nodes[SOUTH]
     intent = await submit(north, world, build_step_request("plain/a"))
@@ -110,7 +110,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     assert south.core.record_set.get(head.actuation) is not None
 
 
-async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock, world, nodes, nursery):
+async def test_first_vote_after_restart_reflects_missed_revocation(autojump_clock, world, nodes, nursery):
     """A credential is revoked while a member is down. Its first vote names the revocation."""
     await nodes[SOUTH].stop()
     revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
@@ -134,7 +134,9 @@ async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock,
     assert first.body.adverse == (revocation.id,)
 
 
-async def test_who_reaches_the_requester_alone_votes_on_nothing(autojump_clock, world, nodes, nursery):
+async def test_restarted_member_does_not_vote_while_only_requester_is_reachable(
+    autojump_clock, world, nodes, nursery
+):
     """A requester that shows somebody who comes back nothing but its own records gets no vote from it."""
     await nodes[SOUTH].stop()
     await nodes[BOARD].stop()

@@ -63,7 +63,7 @@ async def again(
     return back
 
 
-async def test_what_is_made_together_waits_together_after_a_restart(autojump_clock, world, nodes, nursery):
+async def test_all_or_nothing_intent_stays_deferred_after_restart(autojump_clock, world, nodes, nursery):
     intent = await submit(nodes[NORTH], world, "plain/a", "pooled", together=True)
     await advance_time_until(lambda: standing(nodes[NORTH], intent) == "deferred")
     north = await again(nodes[NORTH], nodes, nursery)
@@ -78,7 +78,7 @@ def connected(nodes: dict[str, VirtualTimeNode]) -> bool:
     return all(len(node.service.get_connected_members()) == len(nodes) - 1 for node in nodes.values())
 
 
-async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, world, nodes, nursery):
+async def test_held_intent_resumes_with_same_id_after_restart(autojump_clock, world, nodes, nursery):
     for name in (SOUTH, BOARD):
         await nodes[name].stop()
     intent = await submit(nodes[NORTH], world)
@@ -101,7 +101,7 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, wor
     await advance_time_until(lambda: standing(north, intent) == "permitted")
 
 
-async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, world, nodes, nursery):
+async def test_observation_flood_does_not_prevent_resuming_intent(autojump_clock, world, nodes, nursery):
     """After a restart it goes on with the evidence that it had, whatever a partner's agent publishes about it."""
     for name in (SOUTH, BOARD):
         await nodes[name].stop()
@@ -128,7 +128,7 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, 
     await advance_time_until(lambda: standing(north, intent) == "permitted")
 
 
-async def test_what_has_waited_longest_is_listed_first(autojump_clock, world, nodes):
+async def test_waiting_intents_are_listed_oldest_first(autojump_clock, world, nodes):
     for name in (SOUTH, BOARD):
         await nodes[name].stop()
     asked: list[bytes] = []
@@ -141,7 +141,7 @@ async def test_what_has_waited_longest_is_listed_first(autojump_clock, world, no
 
 
 @pytest.mark.quick
-async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
+async def test_expired_intent_is_still_reported_as_expired_after_restart(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(requester, "VOTE_REQUESTS_PER_INTENT_MAX", 2)
@@ -164,7 +164,7 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
 
 
 @pytest.mark.parametrize("lie", ["ask", "permit"])
-async def test_what_others_say_of_an_intent_says_not_where_it_stood(
+async def test_forged_vote_request_or_permit_does_not_affect_resumed_intent(
     autojump_clock, lie, world, nodes, nursery
 ):
     """A member writes an ask, or a permit, of a far t for another's intent. After a restart that holds up nothing."""

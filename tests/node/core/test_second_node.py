@@ -36,7 +36,7 @@ async def problem(house: InProcessNode) -> str:
     return next(each["problem"] for each in members if each["member"] == NORTH)
 
 
-async def test_the_doctor_of_each_member_warns_of_a_second_node() -> None:
+async def test_doctor_warns_every_member_about_second_voting_node() -> None:
     with create_short_temp_dir() as place:
         homes = create_coalition(place, (NORTH, SOUTH))
         home, now = homes[NORTH], int(time.time())

@@ -51,7 +51,7 @@ def north(nodes):
 
 
 @pytest.mark.slow
-async def test_a_step_is_decided_by_all(autojump_clock, world, nodes):
+async def test_all_members_vote_on_step(autojump_clock, world, nodes):
     answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes.keys() == set(nodes)
@@ -61,13 +61,13 @@ async def test_a_step_is_decided_by_all(autojump_clock, world, nodes):
 
 
 @pytest.mark.slow
-async def test_ungoverned_steps_leave_no_trace(autojump_clock, world, nodes):
+async def test_ungoverned_step_creates_no_intent(autojump_clock, world, nodes):
     answer = await submit_and_wait(nodes[NORTH], world, build_step_request("scratch"))
     assert answer == StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
     assert nodes[NORTH].core.requester.list_tracked_intents() == ()
 
 
-async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clock, world, nodes):
+async def test_invalid_partition_key_is_refused_with_clear_message(autojump_clock, world, nodes):
     """A dynamic partition is any text that somebody has typed."""
     for partition in ("a\nb", "x" * 256):
         form = replace(build_step_request("plain/a"), outputs=[OutputSpec("plain/a", partition=partition)])
@@ -77,7 +77,7 @@ async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clo
             await submit_and_wait(nodes[NORTH], world, form)
 
 
-async def test_restriction_reaches_the_bridge_in_its_words(autojump_clock, world, north):
+async def test_restricted_response_lists_permitted_columns_and_obligations(autojump_clock, world, north):
     patients = await submit_and_wait(north, world, build_step_request("patients"))
     await record_first_output(north, patients, b"patients")
     form = build_step_request("released", "patients", purpose="survival_study")
@@ -91,7 +91,7 @@ async def test_restriction_reaches_the_bridge_in_its_words(autojump_clock, world
         await record_first_output(north, answer, b"released", COLUMNS)
 
 
-async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autojump_clock, world, nodes):
+async def test_partner_can_read_version_and_detects_changed_content(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     sidecar = await record_first_output(
         north, await submit_and_wait(north, world, build_step_request("plain/a")), b"the bytes"
@@ -122,7 +122,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
 
 
 @pytest.mark.slow
-async def test_a_sidecar_alone_brings_the_lineage(autojump_clock, world, nodes):
+async def test_sidecar_provides_lineage_while_writer_is_down(autojump_clock, world, nodes):
     """The writer's node is gone; what lies beside the bytes suffices to ask and to read."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     sidecar = await record_first_output(
@@ -153,7 +153,7 @@ async def test_late_node_converges_from_any_honest_peer(autojump_clock) -> None:
         assert answer.outcome == "execute"
 
 
-async def test_one_member_down_changes_nothing(autojump_clock, world, nodes):
+async def test_step_is_permitted_with_one_member_down(autojump_clock, world, nodes):
     await nodes[BOARD].stop()
     await advance_time_until(lambda: BOARD not in nodes[NORTH].service.get_connected_members())
     answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
@@ -161,7 +161,7 @@ async def test_one_member_down_changes_nothing(autojump_clock, world, nodes):
     assert answer.votes[BOARD] == "silent"
 
 
-async def test_a_member_that_never_answers_delays_no_other(autojump_clock, world, nodes):
+async def test_unresponsive_member_does_not_delay_others(autojump_clock, world, nodes):
     silent, reader, other, writer = (nodes[name] for name in sorted(nodes))
 
     async def never(_peer: str, _payload: bytes) -> bytes:
@@ -193,7 +193,7 @@ async def test_a_member_that_never_answers_delays_no_other(autojump_clock, world
 
 
 @pytest.mark.slow
-async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, nodes):
+async def test_approval_reaches_requester_and_unblocks_intent(autojump_clock, world, nodes):
     south, institute = nodes[SOUTH], nodes[INSTITUTE]
     world[SOUTH].credential(
         "operator/dpo",
@@ -217,7 +217,7 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, node
 
 
 @pytest.mark.slow
-async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes, north):
+async def test_revocation_blocks_start_under_unused_permit(autojump_clock, world, nodes, north):
     answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     credential = world[NORTH].credentials["automation/main"][1]
     await north.service.call(lambda: north.core.publish([world[NORTH].revoke(credential.id)]))
@@ -231,7 +231,7 @@ async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes
     assert refused.outcome == "refuse"
 
 
-async def test_a_permit_is_used_once_and_in_time(autojump_clock, world, north):
+async def test_permit_is_single_use_and_expires(autojump_clock, world, north):
     answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     await record_first_output(north, answer, b"x")
     with pytest.raises(RequestRefusedError) as caught:
@@ -252,7 +252,7 @@ async def test_a_permit_is_used_once_and_in_time(autojump_clock, world, north):
     )
 
 
-async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autojump_clock, world, north):
+async def test_late_run_renews_permits_of_all_its_unstarted_steps(autojump_clock, world, north):
     one, two, begun = [
         await submit_and_wait(north, world, build_step_request(f"plain/{name}")) for name in ("a", "b", "c")
     ]
@@ -274,7 +274,7 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autoj
 
 
 @pytest.mark.slow
-async def test_next_generation_names_the_one_before(autojump_clock, world, north):
+async def test_each_write_increments_head_generation(autojump_clock, world, north):
     for generation in (1, 2, 3):
         answer = await submit_and_wait(north, world, build_step_request("plain/a", run=f"run-{generation}"))
         await record_first_output(north, answer, str(generation).encode())
@@ -283,7 +283,7 @@ async def test_next_generation_names_the_one_before(autojump_clock, world, north
 
 
 @pytest.mark.slow
-async def test_a_re_execution_resumes_the_waiting_intent(autojump_clock, world, nodes):
+async def test_reexecution_resumes_waiting_intent(autojump_clock, world, nodes):
     institute = nodes[INSTITUTE]
     first = await submit_and_wait(institute, world, build_step_request("pooled", run="run-1"))
     again = await submit_and_wait(institute, world, build_step_request("pooled", run="run-2"))
@@ -294,7 +294,7 @@ async def test_a_re_execution_resumes_the_waiting_intent(autojump_clock, world, 
     assert other.intent != first.intent
 
 
-async def test_hostile_bytes_at_the_peers_door(autojump_clock, north):
+async def test_malformed_peer_requests_get_problem_frame(autojump_clock, north):
     for payload in (
         b"",
         b"\xc1" * 100,
@@ -307,7 +307,7 @@ async def test_hostile_bytes_at_the_peers_door(autojump_clock, north):
         assert answer.code == "frame_wrong"
 
 
-async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump_clock, world, nodes):
+async def test_restarted_node_keeps_waiting_permitted_and_refused_intents(autojump_clock, world, nodes):
     institute = nodes[INSTITUTE]
     waiting = await submit_and_wait(institute, world, build_step_request("pooled"))
     permitted = await submit_and_wait(institute, world, build_step_request("plain/a", run="run-2"))
@@ -325,7 +325,9 @@ async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump_clock
     await record_first_output(again, decisions.resolve_step_decision(again.core, ids[1]), b"x")
 
 
-async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock, monkeypatch, world, nodes):
+async def test_junk_materializations_do_not_hide_other_members_assets(
+    autojump_clock, monkeypatch, world, nodes
+):
     """Actuations that no permit carries are heads of nothing, whatever time they claim; each has its own bound."""
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
@@ -353,7 +355,7 @@ async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock
 
 
 @pytest.mark.slow
-async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock, world, nodes):
+async def test_head_advances_only_after_materialization_certificate_arrives(autojump_clock, world, nodes):
     north, south = nodes[NORTH], nodes[SOUTH]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
     made = north.store.heads(f"{NORTH}/plain/a")[0].actuation
@@ -367,7 +369,7 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock,
 
 
 @pytest.mark.slow
-async def test_a_service_that_has_ended_sends_nothing(autojump_clock, world, nodes):
+async def test_stopped_service_sends_nothing_to_peers(autojump_clock, world, nodes):
     """The service of another coalition may still call it."""
     await nodes[NORTH].stop()
     answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))

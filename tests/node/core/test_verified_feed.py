@@ -51,7 +51,7 @@ def starts(monkeypatch: pytest.MonkeyPatch) -> Starts:
     return Starts(monkeypatch)
 
 
-def test_a_record_is_verified_by_one_start(starts: Starts) -> None:
+def test_record_is_verified_at_only_one_startup(starts: Starts) -> None:
     records = len(starts.world.common)
     assert starts.start() == records
     assert starts.start() == 0
@@ -61,7 +61,7 @@ def test_a_record_is_verified_by_one_start(starts: Starts) -> None:
     assert starts.start() == 0
 
 
-def test_a_signature_that_was_changed_in_the_store_is_noticed(starts: Starts) -> None:
+def test_tampered_signature_in_store_triggers_reverification(starts: Starts) -> None:
     starts.start()
     changed = starts.world[SOUTH].certificate
     signature = replace(changed.signatures[0], value=bytes(64))
@@ -72,14 +72,16 @@ def test_a_signature_that_was_changed_in_the_store_is_noticed(starts: Starts) ->
     assert starts.start() > 0
 
 
-def test_another_key_of_the_node_verifies_all(starts: Starts) -> None:
+def test_new_node_key_triggers_full_reverification(starts: Starts) -> None:
     starts.start()
     north = starts.world[NORTH]
     north.node = replace(north.node, salt_key=sha256(b"another"))
     assert starts.start() == len(starts.world.common)
 
 
-def test_a_few_new_records_do_not_move_the_mark(starts: Starts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verified_watermark_advances_only_after_enough_new_records(
+    starts: Starts, monkeypatch: pytest.MonkeyPatch
+) -> None:
     starts.start()
     monkeypatch.setattr(verified_feed, "WATERMARK_INTERVAL", 3)
     starts.core.admit_records([starts.world[SOUTH].credential(f"operator/{number}") for number in range(2)])
@@ -103,7 +105,7 @@ def vote_for_south(starts: Starts) -> OutcomeKind:
 
 
 @pytest.mark.parametrize(("revoked", "mode"), [(False, OutcomeKind.EXECUTE), (True, OutcomeKind.REFUSE)])
-def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
+def test_revocation_skipped_at_startup_still_applies_to_first_vote(
     starts: Starts, mode: OutcomeKind, *, revoked: bool
 ) -> None:
     south = starts.world[SOUTH]
@@ -118,7 +120,7 @@ def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
     assert vote_for_south(starts) is mode
 
 
-def test_a_revocation_is_not_acknowledged_again_by_the_next_start(starts: Starts) -> None:
+def test_revocation_is_not_acknowledged_again_after_restart(starts: Starts) -> None:
     south = starts.world[SOUTH]
     starts.core.admit_records([south.revoke(south.credentials["automation/main"][1].id)])
     starts.core.drain_outbox()

@@ -31,7 +31,7 @@ class Sleeper:
 
 
 @pytest.mark.parametrize("after", [(5.0, 10.0), (10.0, 5.0), (5.0, 7.0, 6.0)])
-async def test_a_later_alarm_is_kept(
+async def test_all_wakeups_fire_in_time_order(
     autojump_clock: trio.testing.MockClock, after: tuple[float, ...]
 ) -> None:
     core: Any = Sleeper()
@@ -46,7 +46,7 @@ async def test_a_later_alarm_is_kept(
     assert core.woken == sorted(after)
 
 
-async def test_an_alarm_rings_soon_after_the_clock_was_set_forward(
+async def test_wakeup_fires_soon_after_clock_jumps_forward(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     core: Any = Sleeper()

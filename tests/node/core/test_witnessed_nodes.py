@@ -83,7 +83,7 @@ async def checkpointed(house: InProcessNode) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("more", [0, 1])
-async def test_two_copies_of_a_home_end_in_a_proof_that_all_members_hold(place: Path, more: int) -> None:
+async def test_cloned_node_directory_yields_fork_proof_at_all_members(place: Path, more: int) -> None:
     """With logs of one size the witnesses find it. Otherwise the longer copy has to meet the other's witness."""
     homes, clock = create_coalition(place, (A, B, C)), FastClock()
     copy = NodeDirectory(Path(shutil.copytree(homes[A].path, place / "copy")))
@@ -102,7 +102,7 @@ async def test_two_copies_of_a_home_end_in_a_proof_that_all_members_hold(place: 
         await advance_time_until(lambda: all(execute_sql(store, PROOFS) != [(0,)] for store in stores), 20)
 
 
-async def test_a_checkpoint_is_synced_before_it_leaves_and_before_it_is_cosigned(place: Path) -> None:
+async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -> None:
     homes, events = create_coalition(place, (A, B)), list[Any]()
 
     def traced(path: Path) -> Store:
@@ -162,7 +162,7 @@ async def test_idle_nodes_write_nothing(place: Path, monkeypatch: pytest.MonkeyP
             assert stored() == before
 
 
-async def test_a_silent_witness_delays_a_report_and_a_stop_only_briefly(
+async def test_unresponsive_witness_only_briefly_delays_checkpoint_and_shutdown(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(witnessing, "RESPONSE_TIMEOUT_S", 0.1)

@@ -23,7 +23,7 @@ async def checkpointed(house):
 
 
 @pytest.mark.slow
-async def test_members_cosign_a_checkpoint_over_all_records(place):
+async def test_cosigned_checkpoint_covers_all_own_records(place):
     homes = create_coalition(place, (NORTH, SOUTH))
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
@@ -48,7 +48,7 @@ async def test_members_cosign_a_checkpoint_over_all_records(place):
     assert execute_sql(store, unlogged) == []
 
 
-async def test_a_witness_shows_a_node_that_its_disk_was_set_back(place, monkeypatch):
+async def test_node_detects_reverted_disk_through_witness(place, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
     monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     homes = create_coalition(place, (NORTH, SOUTH))

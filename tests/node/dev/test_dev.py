@@ -133,7 +133,7 @@ def alive(pid: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(place: Path) -> None:
+def test_three_nodes_vote_stop_with_command_and_resume_from_kept_folder(place: Path) -> None:
     folder = place / "d"
     with closing(Dev(place, "--keep", folder, anew=True)) as first:
         ready = first.line()
@@ -177,7 +177,7 @@ def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_a_project_is_governed_without_a_change_of_its_files(place: Path) -> None:
+def test_dagster_project_is_governed_without_editing_its_files(place: Path) -> None:
     pytest.importorskip("dagster")
     project = place / "project" / "definitions.py"
     project.parent.mkdir()
@@ -211,7 +211,7 @@ def test_a_project_is_governed_without_a_change_of_its_files(place: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Path) -> None:
+def test_prompts_on_terminal_before_overwriting_real_data(place: Path) -> None:
     pytest.importorskip("dagster")
     real = place / "real"
     (place / "definitions.py").write_text(
@@ -237,7 +237,7 @@ def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Pa
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_an_interrupted_run_is_no_success(place: Path) -> None:
+def test_interrupted_run_exits_with_status_130(place: Path) -> None:
     pytest.importorskip("dagster")
     project, begun = place / "definitions.py", place / "begun"
     project.write_text(
@@ -255,7 +255,7 @@ def test_an_interrupted_run_is_no_success(place: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_interrupted_before_it_is_ready_it_leaves_nothing(place: Path) -> None:
+def test_interrupt_during_startup_leaves_no_processes_or_files(place: Path) -> None:
     folder = place / "d"
     folder.mkdir()
     with closing(Dev(place, "--keep", folder)) as run:
@@ -277,7 +277,7 @@ def children_of(parent: int) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_a_project_that_does_not_load_is_shown_where_it_fails(place: Path) -> None:
+def test_project_load_error_shows_failing_line(place: Path) -> None:
     pytest.importorskip("dagster")
     broken = place / "broken.py"
     broken.write_text("import json\n\ndef read():\n    return json.loads('{')\n\ndefs = read()\n")
@@ -294,7 +294,7 @@ def test_a_project_that_does_not_load_is_shown_where_it_fails(place: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_the_webserver_serves_the_governed_project_and_ends_with_the_command(place: Path) -> None:
+def test_webserver_serves_governed_project_and_stops_with_command(place: Path) -> None:
     (place / "project.py").write_text(PROJECT)
     (port,) = find_free_ports(1)
     with closing(Dev(place, "--dagster", place / "project.py", "--port", port)) as run:
@@ -321,7 +321,7 @@ def wrong(*words: object) -> str:
     return message
 
 
-def test_a_path_that_is_none(place: Path) -> None:
+def test_rejects_invalid_dagster_project_path(place: Path) -> None:
     assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere")
     assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere.py")
     (place / "notes.txt").write_text("")
@@ -340,11 +340,11 @@ def test_a_path_that_is_none(place: Path) -> None:
         (("--dagster", "a_module", "--partition", "2026-01-01"), "--partition requires"),
     ],
 )
-def test_options_that_do_not_go_together(words: tuple[str, ...], said: str) -> None:
+def test_rejects_incompatible_options(words: tuple[str, ...], said: str) -> None:
     assert said in wrong(*words)
 
 
-def test_a_folder_that_cannot_be_used(place: Path) -> None:
+def test_rejects_unusable_keep_directory(place: Path) -> None:
     (place / "letter.txt").write_text("dear")
     assert "not empty" in wrong("--keep", place)
     assert "is not a directory" in wrong("--keep", place / "letter.txt")
@@ -352,7 +352,7 @@ def test_a_folder_that_cannot_be_used(place: Path) -> None:
     assert "too long" in wrong("--keep", place / ("x" * SOCKET_BYTES_MAX))
 
 
-def test_a_port_that_is_in_use() -> None:
+def test_rejects_port_that_is_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         message = wrong("--dagster", "a_module", "--port", port)
@@ -360,7 +360,7 @@ def test_a_port_that_is_in_use() -> None:
     assert "--port" in message
 
 
-def test_what_is_not_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
     def without(*missing: str) -> None:
         find = importlib.util.find_spec
         monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name in missing else find(name))
@@ -372,7 +372,7 @@ def test_what_is_not_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None
     assert "comity[dagster]" in wrong("--dagster", "a_module", "--materialize", "*")
 
 
-def test_real_data_in_danger_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_warns_about_selected_assets_that_write_to_real_stores(capsys: pytest.CaptureFixture[str]) -> None:
     kept = {"asset": "kept", "stored_by": ""}
     warn_about_real_stores(Console(), {"assets": [kept]})
     assert capsys.readouterr().out == ""
@@ -384,7 +384,7 @@ def test_real_data_in_danger_are_named(capsys: pytest.CaptureFixture[str]) -> No
     assert "kept" not in said
 
 
-def test_help_teaches() -> None:
+def test_help_explains_limitations_and_next_steps() -> None:
     said = " ".join(run_comity("dev", "--help").output.replace("│", " ").split())
     for words in (
         "disposable",
@@ -397,7 +397,7 @@ def test_help_teaches() -> None:
         assert words in said, words
 
 
-def test_a_node_ends_with_the_input_of_who_started_it(place: Path) -> None:
+def test_lifeline_stops_child_when_stdin_closes(place: Path) -> None:
     """Without a home it ends at once, so the rope is looked at by itself: a program that waits for ever."""
     words = [sys.executable, "-P", "-m", "comity.node.dev.lifeline", sys.executable, "-c"]
     # A shell starts background jobs with SIGINT ignored.

@@ -64,7 +64,7 @@ def codes(answer: StepResponse) -> set[str]:
     return {cause.code for cause in answer.causes}
 
 
-async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
+async def test_dev_records_and_credentials_belong_to_preview(folder: DevFolder) -> None:
     async with running(folder) as (first, *_):
         answer = await make_hello(folder)
         assert (answer.outcome, set(answer.votes.values())) == ("execute", {"execute"})
@@ -78,7 +78,7 @@ async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
             assert row["realms"] == [REALM]
 
 
-async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> None:
+async def test_production_step_is_refused_even_with_production_credential(folder: DevFolder) -> None:
     async with running(folder) as (first, *_):
         answer = await in_production(first)
         assert (answer.outcome, codes(answer)) == ("refuse", {WRONG_ENVIRONMENT_REASON})
@@ -86,7 +86,7 @@ async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> 
         assert list(answer.votes.values()) == ["refuse"] * 3
 
 
-async def test_production_reads_nothing_that_was_made_in_dev(
+async def test_production_cannot_read_dev_versions(
     folder: DevFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where nobody's rules say so."""
@@ -104,7 +104,7 @@ async def test_production_reads_nothing_that_was_made_in_dev(
             await submit_step(first, build_step_request("wanted", HELLO, purpose="dev"))
 
 
-async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
+async def test_other_coalition_rejects_dev_version(folder: DevFolder) -> None:
     content = b"content"
 
     def read(sidecar: str) -> ReadRequest:
@@ -124,5 +124,5 @@ async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
 
 
 @pytest.mark.quick
-def test_its_members_are_nobodys_domain(folder: DevFolder) -> None:
+def test_dev_members_use_reserved_test_domains(folder: DevFolder) -> None:
     assert [each.member for each in folder.members] == ["first.dev.test", "second.dev.test", "third.dev.test"]

@@ -32,7 +32,7 @@ except KeyboardInterrupt:
 
 @pytest.mark.parametrize("name", [signal.SIGINT.name, signal.SIGTERM.name])
 @pytest.mark.mostly_slow(2)
-def test_an_interrupt_that_python_drops_is_raised_again(name: str) -> None:
+def test_interrupt_swallowed_by_python_is_raised_again(name: str) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM.format(name=name)],
         capture_output=True,

@@ -10,7 +10,7 @@ from comity.node.dev.project import find_project, find_projects
 from comity.protocol.errors import ConfigError
 
 
-def test_a_workspace_names_its_code_locations(tmp_path: Path) -> None:
+def test_finds_code_locations_listed_in_workspace_file(tmp_path: Path) -> None:
     (tmp_path / "workspace.yaml").write_text("""
 load_from:
   - python_file: north.py
@@ -27,7 +27,7 @@ load_from:
 
 
 @pytest.mark.parametrize("text", ["load_from: 3", "- a", "load_from:\n  - [python_file]", "{"])
-def test_a_workspace_that_is_none_is_named(tmp_path: Path, text: str) -> None:
+def test_invalid_workspace_file_raises_config_error(tmp_path: Path, text: str) -> None:
     (tmp_path / "workspace.yaml").write_text(text)
     with pytest.raises(ConfigError, match=r"workspace\.yaml is not a valid Dagster workspace file"):
         list(find_projects(tmp_path))
@@ -41,7 +41,9 @@ def test_a_workspace_that_is_none_is_named(tmp_path: Path, text: str) -> None:
         ("dg.toml", "[project]\nroot_module = 'shop'\ncode_location_target_module = 'shop.a'", "shop.a"),
     ],
 )
-def test_both_commands_find_the_same_module(tmp_path: Path, file: str, text: str, module: str) -> None:
+def test_single_and_multi_project_discovery_find_same_module(
+    tmp_path: Path, file: str, text: str, module: str
+) -> None:
     (tmp_path / file).write_text(text)
     assert [find_project(str(tmp_path)).module, *(each.module for each in find_projects(tmp_path))] == [
         module

@@ -128,7 +128,7 @@ def test_securesystemslib_verifies_every_record(exports: dict[str, Any]) -> None
         verified(json.dumps(changed), written.said["keys"])
 
 
-def test_in_toto_reads_the_provenance_of_a_file(exports: dict[str, Any]) -> None:
+def test_in_toto_parses_file_provenance(exports: dict[str, Any]) -> None:
     written = exports["in-toto"]
     last, first = verified(written.text, written.said["keys"])
     assert last.payload_type == "application/vnd.in-toto+json"
@@ -151,7 +151,7 @@ def test_in_toto_reads_the_provenance_of_a_file(exports: dict[str, Any]) -> None
     assert provenance.build_definition.internal_parameters["governance"]["permit"] == exports["permit"]
 
 
-def test_a_partner_finds_the_key_of_statements_in_its_own_records(exports: dict[str, Any]) -> None:
+def test_partner_verifies_statements_with_key_from_its_own_records(exports: dict[str, Any]) -> None:
     nodes = {
         key["member"]: [key] for key in exports["keys at a partner"] if key["kind"] == "node_certificate"
     }
@@ -161,14 +161,14 @@ def test_a_partner_finds_the_key_of_statements_in_its_own_records(exports: dict[
         verified(exports["in-toto"].text, nodes[SOUTH])
 
 
-def test_a_statement_does_not_pass_for_a_record(exports: dict[str, Any]) -> None:
+def test_statement_relabeled_as_record_fails_verification(exports: dict[str, Any]) -> None:
     written = exports["in-toto"]
     relabelled = json.loads(written.text.splitlines()[0]) | {"payloadType": PAYLOAD_TYPE}
     with pytest.raises(VerificationError):
         verified(json.dumps(relabelled), written.said["keys"])
 
 
-def test_versions_without_a_statement_are_named_with_the_reason(exports: dict[str, Any]) -> None:
+def test_export_lists_omitted_versions_with_reasons(exports: dict[str, Any]) -> None:
     why = {each["name"].rpartition("/")[2]: each["why"] for each in exports["in-toto"].said["left_out"]}
     words = {
         "theirs": f"it was materialized by {SOUTH}",
@@ -184,12 +184,12 @@ def test_versions_without_a_statement_are_named_with_the_reason(exports: dict[st
     assert "the record is a permit" in " ".join(exports["no version"].split())
 
 
-def test_the_digest_of_a_value_is_not_that_of_a_file() -> None:
+def test_value_digest_is_not_used_as_file_digest() -> None:
     assert not get_file_sha256(Content(digest=bytes(32), size=1, media_type="text/csv", bound_by="value"))
 
 
 @pytest.mark.slow
-def test_prov_reads_the_lineage(exports: dict[str, Any]) -> None:
+def test_prov_library_parses_exported_lineage(exports: dict[str, Any]) -> None:
     document = prov.ProvDocument.deserialize(content=exports["prov"].text, format="jsonld")
     label = {each.identifier: str(each.label) for each in document.get_records(prov.ProvElement)}
 

@@ -65,7 +65,7 @@ def effective(node: VirtualTimeNode, record: SignedRecord) -> bool:
 
 
 @pytest.mark.slow
-async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autojump_clock, world, nodes):
+async def test_revocation_is_effective_once_quorum_acknowledges_it(autojump_clock, world, nodes):
     await nodes[BOARD].stop()
     await nodes[SOUTH].stop()
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
@@ -91,7 +91,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
 
 
 @pytest.mark.slow
-async def test_what_is_effective_gains_no_permit_any_more(autojump_clock, world, nodes):
+async def test_effective_revocation_blocks_new_permits(autojump_clock, world, nodes):
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     # The requester itself has not heard of it; a quorum has.
     await publish(nodes[BOARD], revocation)
@@ -101,7 +101,7 @@ async def test_what_is_effective_gains_no_permit_any_more(autojump_clock, world,
 
 
 @pytest.mark.slow
-async def test_each_node_acknowledges_once_also_after_a_restart(autojump_clock, world, nodes):
+async def test_each_node_acknowledges_only_once_across_restarts(autojump_clock, world, nodes):
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
     await advance_time_until(lambda: all(effective(node, revocation) for node in nodes.values()))
@@ -124,7 +124,7 @@ def said(node: VirtualTimeNode) -> list[object]:
     return list(node.core.record_set.state.list_by_kind("acknowledgement"))
 
 
-async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_clock, world, nodes):
+async def test_unauthorized_revocation_is_not_acknowledged(autojump_clock, world, nodes):
     foreign = world[SOUTH].revoke(automation(world, NORTH).id)
     nothing = world[SOUTH].revoke(b"\x07" * 32)
     for record in (foreign, nothing):
@@ -148,7 +148,7 @@ def held(node: VirtualTimeNode, record: SignedRecord) -> VerifiedRecord[Any]:
     return found
 
 
-async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged_then(autojump_clock) -> None:
+async def test_early_revocation_is_acknowledged_when_its_target_arrives(autojump_clock) -> None:
     world = MemoryCoalition()
     credential = world[NORTH].credential("agent/late", kind="agent")
     revocation = world[NORTH].revoke(credential.id)
@@ -162,7 +162,7 @@ async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged
     assert acknowledge_revocations(holdings, author, START) == ()
 
 
-async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock, world, nodes):
+async def test_revocation_by_delegator_is_acknowledged_and_listed(autojump_clock, world, nodes):
     north = world[NORTH]
     north.credential("operator/lead", delegations=2)
     agent = north.credential("agent/a1", kind="agent", under="operator/lead", delegations=0)
@@ -176,7 +176,7 @@ async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock,
     assert revocations.get_revocation_status(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
 
 
-async def test_many_are_acknowledged_together(autojump_clock) -> None:
+async def test_acknowledgments_are_batched_up_to_subject_limit(autojump_clock) -> None:
     world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     count = SUBJECTS_MAX + 3
@@ -190,7 +190,9 @@ async def test_many_are_acknowledged_together(autojump_clock) -> None:
     assert [len(record.header.subject) for record in records] == [SUBJECTS_MAX, 3]
 
 
-async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_revocations_with_unknown_targets_are_bounded_per_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(acknowledged_module, "WAITING_PER_MEMBER_MAX", 8)
     world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
@@ -208,7 +210,7 @@ async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest
     assert said.header.subject == (revocation.id,)
 
 
-async def test_no_more_is_acknowledged_than_is_looked_at(autojump_clock) -> None:
+async def test_acknowledges_only_adverse_records_within_per_subject_limit(autojump_clock) -> None:
     world = MemoryCoalition()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     credential = automation(world, NORTH).id
@@ -224,7 +226,7 @@ async def test_no_more_is_acknowledged_than_is_looked_at(autojump_clock) -> None
 
 
 @pytest.mark.slow
-async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clock, world, nodes):
+async def test_member_acknowledgment_requires_all_of_its_nodes(autojump_clock, world, nodes):
     second = world[SOUTH].certify("n2")
     await publish(nodes[SOUTH], second)
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
@@ -243,7 +245,7 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clo
     )
 
 
-async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump_clock, world, nodes):
+async def test_version_written_under_revoked_credential_is_tainted(autojump_clock, world, nodes):
     north = nodes[NORTH]
     answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     await record_first_output(north, answer, b"made")
@@ -261,7 +263,7 @@ async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autoj
 
 
 @pytest.mark.slow
-async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(autojump_clock, world, nodes):
+async def test_unstarted_permit_is_reevaluated_when_input_is_tainted(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     await publish(north, world[NORTH].owner_policy(plain=("standing", START + YEAR)))
     await record_first_output(

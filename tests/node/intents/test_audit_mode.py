@@ -77,7 +77,7 @@ class Observing:
         return [tuple(row[name] for name in fields) if len(fields) > 1 else row[fields[0]] for row in rows]
 
 
-async def test_an_input_under_observation_counts_as_if_it_had_been_permitted(
+async def test_audit_mode_input_is_treated_as_permitted(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Or the report would say of most assets only that their inputs have no lineage."""
@@ -104,7 +104,7 @@ async def test_an_input_under_observation_counts_as_if_it_had_been_permitted(
     ]
 
 
-async def test_uses_under_observation_are_known_after_its_end(
+async def test_audit_mode_uses_are_still_reported_after_audit_mode_ends(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seen = Observing()
@@ -124,7 +124,7 @@ async def test_uses_under_observation_are_known_after_its_end(
     assert "audit mode" not in unknown("plain/shifts", ended + 1)
 
 
-async def test_each_column_that_has_to_be_large_enough_is_a_reason() -> None:
+async def test_each_min_count_column_is_reported_separately() -> None:
     rule = (
         '@id("counts") @mode("restrict") @reason("small_count")\n'
         '@obliges("min_count(column=men, least=5); min_count(column=women, least=5)")\n'
@@ -141,7 +141,7 @@ async def test_each_column_that_has_to_be_large_enough_is_a_reason() -> None:
     ]
 
 
-async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_advises_enforcing_upstream_assets_first(autojump_clock: trio.testing.MockClock) -> None:
     seen = Observing()
     seen.note(form("plain/a"), reachable=())
     for step in (form("plain/b", "plain/a"), form("plain/c", "plain/b")):
@@ -162,7 +162,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     assert seen.said("command", pattern="plain/b")[0] == "comity adopt plain/a --file FILE"
 
 
-async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_groups_assets_with_same_advice(autojump_clock: trio.testing.MockClock) -> None:
     """A seed of dbt is made from nothing, but in one step with the models. The step is enforced as a whole."""
     seen = Observing()
     for step in (form("plain/a"), form("plain/b"), form("pooled")):
@@ -188,7 +188,9 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     assert seed.startswith(f"{NORTH}/plain/seed\n")
 
 
-async def test_the_readers_of_a_restricted_table_are_named(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_lists_downstream_readers_of_restricted_table(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     """Under enforcement they would fail for want of a column."""
     seen = Observing()
     for step in (form("released"), form("pooled", "released"), form("menu", "released", "pooled")):
@@ -204,7 +206,7 @@ async def test_the_readers_of_a_restricted_table_are_named(autojump_clock: trio.
     assert counted in seen.said("message", pattern="released")
 
 
-async def test_each_reason_has_the_outcome_that_it_leads_to(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_shows_outcome_of_each_cause(autojump_clock: trio.testing.MockClock) -> None:
     """People who solve what stops a step still have to know what will be restricted."""
     seen = Observing()
     for step in (form("released"), form("pooled", "released"), form("menu", "released", "pooled")):
@@ -221,7 +223,7 @@ async def test_each_reason_has_the_outcome_that_it_leads_to(autojump_clock: trio
     )
 
 
-async def test_assets_without_a_policy_are_counted(autojump_clock: trio.testing.MockClock) -> None:
+async def test_report_counts_ungoverned_assets(autojump_clock: trio.testing.MockClock) -> None:
     seen = Observing()
     for step in (form("scratch"), form("plain/a"), form("notes")):
         seen.note(step)
@@ -230,7 +232,7 @@ async def test_assets_without_a_policy_are_counted(autojump_clock: trio.testing.
     assert seen.said("asset") == [f"{NORTH}/plain/a"]
 
 
-async def test_what_was_judged_under_an_older_policy_is_marked(
+async def test_evaluation_under_older_policy_is_flagged_as_outdated(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = Observing()
@@ -243,7 +245,7 @@ async def test_what_was_judged_under_an_older_policy_is_marked(
     assert seen.said("outdated", "advice", "command") == [(True, "", "")]
 
 
-async def test_runs_are_counted_and_neither_retries_nor_partitions(
+async def test_run_count_excludes_retries_and_partitions(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seen = Observing()
@@ -260,7 +262,7 @@ async def test_runs_are_counted_and_neither_retries_nor_partitions(
     assert seen.said("runs", since=last + 5) == [1]
 
 
-async def test_a_retry_after_a_restart_of_the_node_is_the_same_run() -> None:
+async def test_retry_after_node_restart_counts_as_same_run() -> None:
     seen = Observing()
     for run in ("run-1", "run-1", "run-2"):
         seen.observer = AuditModeCounter()
@@ -268,7 +270,7 @@ async def test_a_retry_after_a_restart_of_the_node_is_the_same_run() -> None:
     assert seen.said("runs", "partitions") == [(2, 2)]
 
 
-async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
     seen, out = Observing(), Console(width=2_000, markup=False, color_system=None)
 
     def printed(asset: str) -> str:
@@ -304,7 +306,7 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
     assert "small_group, from the rule small-groups (seen 3 times, " in printed("released")
 
 
-async def test_old_observations_go_and_times_without_a_node_are_named(
+async def test_old_observations_expire_and_node_downtime_is_reported(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seen = Observing()
@@ -344,7 +346,7 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
         (form("plain/a", credential="00" * 32), FOUR_MEMBERS, "credential_unknown", "comity credential list"),
     ],
 )
-async def test_every_reason_has_an_advice(
+async def test_each_cause_comes_with_advice(
     autojump_clock: trio.testing.MockClock,
     step: StepRequest,
     reachable: tuple[str, ...],
@@ -358,7 +360,9 @@ async def test_every_reason_has_an_advice(
     assert advice in " ".join(said[1:])
 
 
-async def test_a_store_is_advised_if_it_would_help(autojump_clock: trio.testing.MockClock) -> None:
+async def test_governed_io_manager_is_recommended_only_if_it_would_help(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     rule = """@id("kept") @mode("defer") @reason("not_kept") @needs("approval(class=data-protection-officer)")
     forbid(principal, action == Action::"materialize", resource is Asset) unless { context.reversible };"""
     seen = Observing(build_policy_body(RULES + rule))
@@ -368,7 +372,7 @@ async def test_a_store_is_advised_if_it_would_help(autojump_clock: trio.testing.
     assert (store[0], "GovernedFilesIOManager" in store[1]) == ("not_kept", True)
 
 
-async def test_a_table_in_a_database_has_to_take_missing_values(
+async def test_report_advises_allowing_null_in_withheld_database_columns(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     for isolates in (True, False):
@@ -378,7 +382,9 @@ async def test_a_table_in_a_database_has_to_take_missing_values(
         assert ("first allow NULL in inst, age" in advice) is not isolates
 
 
-async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock) -> None:
+async def test_step_assets_determine_whether_audit_mode_applies(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     seen = Observing()
     seen.observe(AuditModePatterns((f"{NORTH}/released", f"{NORTH}/pooled")))
     several = form("released", outputs=[OutputSpec("released"), OutputSpec("patients")])
@@ -399,7 +405,7 @@ async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock)
     assert "`comity audit-mode end released`" in excinfo.value.hint
 
 
-async def test_a_held_run_is_asked_for_again_once_it_is_under_observation(
+async def test_held_run_becomes_ready_when_its_asset_enters_audit_mode(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """The launch gate then lets it go."""
@@ -424,7 +430,7 @@ async def test_a_held_run_is_asked_for_again_once_it_is_under_observation(
     assert get_run_status(seen.core, "run-1").standing == "waits"
 
 
-def test_the_last_pattern_that_matches_counts() -> None:
+def test_last_matching_pattern_wins() -> None:
     observed = (
         AuditModePatterns()
         .with_included(ALL_ASSETS_PATTERN)
@@ -442,7 +448,7 @@ def test_the_last_pattern_that_matches_counts() -> None:
     )
 
 
-def test_what_is_shown_as_observed_is_what_holds() -> None:
+def test_pattern_description_matches_effective_patterns() -> None:
     observed = (
         AuditModePatterns()
         .with_included(ALL_ASSETS_PATTERN)
@@ -474,7 +480,7 @@ def test_what_is_shown_as_observed_is_what_holds() -> None:
 
 
 @pytest.mark.slow
-def test_the_last_command_for_an_asset_counts() -> None:
+def test_last_start_or_end_command_for_asset_wins() -> None:
     patterns = (ALL_ASSETS_PATTERN, "a/**", "a/*", "a/x/*", "*/x/y", "a/*/y", "a/x/y")
     assets = ("a/x", "a/x/y", "a/x/z", "a/w/y", "b/x/y", "b/x")
     commands = [(pattern, is_start) for pattern in patterns for is_start in (True, False)]
@@ -492,7 +498,7 @@ def test_the_last_command_for_an_asset_counts() -> None:
 
 
 @pytest.mark.parametrize("held", ["office", "deputy"])
-def test_a_class_has_a_holder_until_the_revocation(held: str) -> None:
+def test_authority_class_has_holder_until_credential_is_revoked(held: str) -> None:
     classes = (AuthorityClass("office", 1), AuthorityClass("deputy", 1, within="office"))
     world = MemoryCoalition(
         taxonomy=replace(build_taxonomy_body(), classes=(*build_taxonomy_body().classes, *classes))

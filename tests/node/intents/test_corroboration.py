@@ -50,7 +50,7 @@ def knows(node: VirtualTimeNode, version: bytes, outcome: str, member: str) -> b
     return any((each.header.outcome, each.member) == (outcome, member) for each in said)
 
 
-async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None:
+async def test_passed_checks_from_other_members_increase_weight(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(observation_weight=100_000))
     async with run_virtual_nodes(world) as nodes:
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
@@ -70,7 +70,7 @@ async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None
         assert after.checks == ["plain/a:rows_there"]
 
 
-async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_that(autojump_clock) -> None:
+async def test_required_check_permits_step_until_later_warning(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(DEMANDING))
     async with run_virtual_nodes(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]

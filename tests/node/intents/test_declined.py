@@ -73,7 +73,7 @@ async def heard(house: InProcessNode, record: str) -> None:
         await house.call_api(lambda client: client.get_record(record), "reader")
 
 
-async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, asked):
+async def test_requester_sees_who_declined_and_why(place, north, south, asked):
     officer = await approver(south, place, "one")
     wait = PollTimer(DEADLINE_S)
     while (before := await intent(north, asked.intent))["votes"].get(SOUTH) != "defer":
@@ -101,7 +101,7 @@ async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, a
     }
 
 
-async def test_a_held_run_says_who_declined(place, north, south):
+async def test_held_run_reports_who_declined(place, north, south):
     step = LaunchStepSpec("pooled", [OutputSpec("pooled", media_type="text/csv")])
     form = LaunchRequest(
         *("dagster", "run-1", "study", "ab" * 32, [step]),
@@ -121,7 +121,7 @@ async def test_a_held_run_says_who_declined(place, north, south):
     assert standing.steps["pooled"].waits_for[0] == cause
 
 
-async def test_who_declined_may_approve_and_take_it_back(place, north, south, asked):
+async def test_approver_can_withdraw_decline_or_approve_later(place, north, south, asked):
     officer = await approver(south, place, "one")
     words = ("approve", asked.intent, *officer)
     await run_cli(south, *words, "--decline", "first", "--yes")
@@ -142,7 +142,7 @@ async def test_who_declined_may_approve_and_take_it_back(place, north, south, as
     assert "Withdraw the approval with --withdraw" in too_late.errors
 
 
-async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
+async def test_decline_from_ineligible_approver_is_ignored(place, north, south, asked):
     """Of another class than is wanted; or whoever asks, under another key."""
     steward = await approver(south, place, "two", authority_class="data-steward")
     requester = await approver(north, place, "three", subject="node/n1")
@@ -159,7 +159,7 @@ async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
     assert "declined" not in (await run_cli(north, "waiting")).output
 
 
-async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(place, south, asked):
+async def test_rejects_invalid_decline_reason_and_existing_output_file(place, south, asked):
     officer = await approver(south, place, "one")
     for reason in ("", " ", "\u3164\u200b", "a\nb", "a\u202eb", "\x1b[2J", "x" * 256):
         words = ("approve", asked.intent, *officer, "--decline", reason, "--yes")
@@ -174,7 +174,7 @@ async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(p
     assert key.read_bytes() == before
 
 
-async def test_a_word_under_one_credential_is_none_under_another(place, south, asked):
+async def test_approval_under_one_credential_does_not_block_decline_under_another(place, south, asked):
     """Somebody who is an officer and a steward says no as the one, whatever they have said as the other."""
     officer = await approver(south, place, "one")
     issued = await run_cli(
@@ -202,7 +202,7 @@ async def test_a_word_under_one_credential_is_none_under_another(place, south, a
     assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["no"]
 
 
-async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place, south, asked):
+async def test_invalid_approval_leaves_intent_on_waiting_list(place, south, asked):
     officer = await approver(south, place, "one")
     issued = await run_cli(
         south,
@@ -214,7 +214,7 @@ async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place,
     assert asked.intent in [row["intent"] for row in (await run_cli(south, "waiting", "--json")).json]
 
 
-async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(place, monkeypatch, south, asked):
+async def test_future_dated_decline_does_not_hide_later_decline(place, monkeypatch, south, asked):
     words = ("approve", asked.intent, *await approver(south, place, "one"), "--yes", "--decline")
     with monkeypatch.context() as ahead:
         ahead.setattr(approvals_and_tickets, "now", lambda: now() + 100_000)
@@ -224,7 +224,7 @@ async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(place, monkey
 
 
 @pytest.mark.quick
-async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, monkeypatch, south, asked):
+async def test_withdrawing_approval_does_not_revive_earlier_decline(place, monkeypatch, south, asked):
     officer = await approver(south, place, "one")
     words = ("approve", asked.intent, *officer, "--yes")
     with monkeypatch.context() as earlier:

@@ -48,7 +48,7 @@ async def discard(house: InProcessNode, form: DiscardRequest) -> Any:
 
 
 @pytest.mark.slow
-async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path) -> None:
+async def test_discarded_version_is_recorded_with_reason(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer, form = await begun(house)
         said = await discard(house, form)
@@ -67,7 +67,7 @@ async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path)
         assert said.actuation not in str(lineage)
 
 
-async def test_why_says_for_what_it_was_discarded(place: Path) -> None:
+async def test_why_explains_reason_for_discard(place: Path) -> None:
     """Of the run, of the asset and of the intent."""
     async with run_solo_node(place) as house:
         answer, form = await begun(house)
@@ -81,7 +81,7 @@ async def test_why_says_for_what_it_was_discarded(place: Path) -> None:
             assert "Write only the permitted columns" in said.output
 
 
-async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
+async def test_committed_version_cannot_be_discarded(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer, form = await begun(house)
         await materialize_output(house, answer, b"within")
@@ -90,7 +90,7 @@ async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
         assert caught.value.code == "permit_used"
 
 
-async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
+async def test_rejects_invalid_discard_request(place: Path) -> None:
     async with run_solo_node(place) as house:
         _, form = await begun(house)
         for changes, code in (
@@ -106,7 +106,7 @@ async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_many_reasons_are_cut_to_what_a_record_names(place: Path) -> None:
+async def test_discard_reasons_are_truncated_to_record_limit(place: Path) -> None:
     async with run_solo_node(place) as house:
         _, form = await begun(house)
         causes = [CodedReason("staged_column_not_permitted", {"number": n}) for n in range(200)]

@@ -127,7 +127,7 @@ def head(node: VirtualTimeNode, asset: str, realm: str = "production") -> bytes 
 
 
 @pytest.mark.slow
-async def test_the_least_harmful_way_that_serves_is_taken(autojump_clock) -> None:
+async def test_chooses_lowest_impact_mode_listed_for_purpose(autojump_clock) -> None:
     world = world_of(*SERVED)
     async with run_virtual_nodes(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -140,7 +140,7 @@ async def test_the_least_harmful_way_that_serves_is_taken(autojump_clock) -> Non
 
 
 @pytest.mark.slow
-async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump_clock) -> None:
+async def test_skips_mode_that_credential_does_not_allow(autojump_clock) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with run_virtual_nodes(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -150,7 +150,7 @@ async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump_c
 
 
 @pytest.mark.slow
-async def test_production_is_refused_and_what_is_apart_is_not(autojump_clock) -> None:
+async def test_rule_against_production_still_allows_isolated_mode(autojump_clock) -> None:
     world = world_of("isolated", "staged", rules=NO_PRODUCTION)
     async with run_virtual_nodes(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -160,7 +160,7 @@ async def test_production_is_refused_and_what_is_apart_is_not(autojump_clock) ->
 
 
 @pytest.mark.slow
-async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_it(autojump_clock) -> None:
+async def test_defers_in_lowest_impact_mode_when_all_modes_need_confirmation(autojump_clock) -> None:
     world = world_of(*SERVED, rules=CONFIRMED)
     async with run_virtual_nodes(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -169,14 +169,14 @@ async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_
 
 
 @pytest.mark.slow
-async def test_a_purpose_without_ways_is_served_as_ever(autojump_clock) -> None:
+async def test_purpose_without_modes_defaults_to_staged(autojump_clock) -> None:
     world = world_of()
     async with run_virtual_nodes(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
         assert (answer.outcome, answer.way, answer.ways) == ("execute", "staged", [])
 
 
-async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -> None:
+async def test_dry_run_is_recorded_but_commits_no_version(autojump_clock) -> None:
     world = world_of("dry_run")
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -210,7 +210,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
 
 
 @pytest.mark.slow
-async def test_what_is_made_apart_is_seen_there_alone(autojump_clock) -> None:
+async def test_isolated_version_is_visible_only_in_its_environment(autojump_clock) -> None:
     """And takes no number away that makes its writer contradict itself."""
     world = world_of("isolated")
     a = f"{NORTH}/plain/a"
@@ -235,7 +235,7 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump_clock) -> None:
         ]
 
 
-async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other_ways(autojump_clock) -> None:
+async def test_step_reads_isolated_input_when_purpose_also_allows_staged(autojump_clock) -> None:
     world = world_of("isolated", "staged")
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -250,7 +250,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
-async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump_clock) -> None:
+async def test_production_version_supersedes_invalidated_isolated_version(autojump_clock) -> None:
     """It is counted for an alert, which ends when a newer version is made."""
     world = world_of("isolated")
     async with run_virtual_nodes(world) as nodes:
@@ -266,7 +266,7 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump_cl
 
 
 @pytest.mark.slow
-async def test_nobody_in_production_can_use_what_was_made_apart(autojump_clock) -> None:
+async def test_production_cannot_use_isolated_version(autojump_clock) -> None:
     world = world_of("isolated")
     async with run_virtual_nodes(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -283,7 +283,7 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump_clock) 
 
 
 @pytest.mark.slow
-async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump_clock) -> None:
+async def test_step_keeps_its_mode_after_rules_change(autojump_clock) -> None:
     """However rules have changed since: nothing becomes more harmful, or another thing, while it runs."""
     world = world_of(*SERVED)
     async with run_virtual_nodes(world) as nodes:
@@ -305,7 +305,7 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump_cloc
         assert [cause.code for cause in other.ways[0].causes] == ["no_trials"]
 
 
-async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> None:
+async def test_every_response_lists_evaluated_modes(autojump_clock) -> None:
     """The launch gate has asked before the step does, perhaps in another process of the node."""
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     ticket = world[NORTH].ticket("automation/apart", ("plain/a",))
@@ -332,7 +332,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> No
         assert ticket.id in {record.id for record in past.offered}
 
 
-def test_rows_of_earlier_releases_are_read() -> None:
+def test_decodes_intent_state_from_earlier_releases() -> None:
     ways = [ExecutionModePrediction("staged", "confirm", chosen=True)]
     listed = msgspec.json.encode(ways)
     assert decode_intent_state(bytes(32) + listed) == IntentState(ways=ways)
@@ -343,7 +343,7 @@ def test_rows_of_earlier_releases_are_read() -> None:
 
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("ticket", [b"", bytes(31) + b"x", b"x" + bytes(31)])
-def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: bool) -> None:
+def test_intent_state_round_trips(ticket: bytes, *, together: bool) -> None:
     causes = [CodedReason("only_apart", {"n": 1}, "rule", "a sentence")] * (REASONS_STORED_MAX + 1)
     for ways in (
         [],
@@ -377,7 +377,7 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
         (["refuse", "defer"], "no execution mode would be permitted, so"),
     ],
 )
-def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
+def test_message_explains_why_mode_was_chosen(outcomes: list[Any], reason: str) -> None:
     """Of these the last is the one that is taken."""
     ways = [ExecutionModePrediction(way, each) for way, each in zip(EXECUTION_MODES, outcomes, strict=False)]
     ways[-1:] = [dataclasses.replace(each, chosen=True) for each in ways[-1:]]
@@ -385,7 +385,7 @@ def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     assert bool(reason) == bool(explain_execution_mode_choice(ways))
 
 
-async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_store(autojump_clock) -> None:
+async def test_explain_assumes_isolating_reversible_store_by_default(autojump_clock) -> None:
     """It says the way that the step really takes, and rules on what can be taken back see that it can."""
     rules = RULES + (
         '@id("final") @mode("defer") @reason("cannot_be_taken_back")'
@@ -410,7 +410,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
 
 
 @pytest.mark.slow
-async def test_explaining_says_what_asking_would_choose(autojump_clock) -> None:
+async def test_explain_chooses_same_mode_as_real_request(autojump_clock) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -419,7 +419,7 @@ async def test_explaining_says_what_asking_would_choose(autojump_clock) -> None:
         assert (said.way, tried(said)) == (answer.way, tried(answer))
 
 
-async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_clock) -> None:
+async def test_step_that_supports_none_of_purpose_modes_is_refused(autojump_clock) -> None:
     world = world_of("dry_run", "isolated")
     core = create_standalone_core(world, NORTH)
     with pytest.raises(RequestRefusedError) as caught:
@@ -428,7 +428,7 @@ async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_cl
     assert "dry_run, isolated" in caught.value.message
 
 
-def test_of_several_policies_each_has_to_name_a_way() -> None:
+def test_modes_of_several_policies_are_intersected() -> None:
     world = world_of("dry_run", "isolated", "staged")
     core = create_standalone_core(world, NORTH)
     governance: Any = core.record_set.get_governance()
@@ -443,7 +443,7 @@ def test_of_several_policies_each_has_to_name_a_way() -> None:
         assert list_allowed_execution_modes(core, form("plain/a"), defaults(world, NORTH)) == wanted
 
 
-def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None:
+def test_explain_assumes_governed_step_tier_for_every_mode() -> None:
     world = world_of("isolated", "staged")
     core = create_standalone_core(world, NORTH)
     said = explain_step(core, form("guarded"), defaults(world, NORTH), frozenset(FOUR_MEMBERS))
@@ -452,7 +452,7 @@ def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None
 
 @pytest.mark.slow
 @given(st.lists(st.sampled_from((*EXECUTION_MODES, "of_a_later_version"))))
-def test_ways_have_one_order(named: list[str]) -> None:
+def test_modes_sort_by_impact_regardless_of_input_order(named: list[str]) -> None:
     ordered = sort_modes_by_impact(named)
     assert ordered == sort_modes_by_impact(reversed(named))
     assert set(ordered) == set(named) & set(EXECUTION_MODES)
@@ -466,7 +466,9 @@ OUTCOMES: st.SearchStrategy[Any] = st.sampled_from(["execute", "restrict", "conf
 
 @pytest.mark.slow
 @given(st.lists(st.sampled_from(EXECUTION_MODES), min_size=1, unique=True), st.data())
-def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.DataObject) -> None:
+def test_choice_is_lowest_impact_permitted_mode_for_any_outcomes(
+    ways: list[Any], data: st.DataObject
+) -> None:
     ordered = sort_modes_by_impact(ways)
     outcomes: dict[Any, ExecutionModePrediction] = {
         way: ExecutionModePrediction(way, data.draw(OUTCOMES)) for way in ordered
@@ -477,7 +479,7 @@ def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.Dat
     assert chosen == (goes or waits or [ordered[-1]])[0]
 
 
-def test_every_way_has_its_realm_and_back() -> None:
+def test_mode_round_trips_through_its_environment() -> None:
     for way in EXECUTION_MODES:
         realm = get_mode_environment(way)
         assert (realm is None) == (way == "staged")
@@ -485,7 +487,7 @@ def test_every_way_has_its_realm_and_back() -> None:
     assert get_execution_mode("preview/dev") == "staged"
 
 
-def test_a_step_without_a_purpose_has_the_only_one_that_the_policies_name() -> None:
+def test_purpose_defaults_to_only_purpose_in_policies() -> None:
     def core(*names: str) -> Any:
         bundle = SimpleNamespace(policy=SimpleNamespace(purposes=[Purpose(name) for name in names]))
         return SimpleNamespace(policies=(bundle, bundle))

@@ -37,7 +37,7 @@ def node_of(world: MemoryCoalition) -> VirtualTimeNode:
     return node
 
 
-async def test_an_explained_intent_is_never_the_one_that_is_filed(
+async def test_dry_run_intent_differs_from_real_intent_and_is_not_stored(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or its ask, signed and thrown away, would contradict the real ask of the same second."""
@@ -65,7 +65,7 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
     assert node.core.drain_outbox() == []
 
 
-async def test_a_fault_is_explained_as_an_abstention(
+async def test_dry_run_reports_evaluation_fault_as_deferral(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = MemoryCoalition()
@@ -89,7 +89,7 @@ async def test_a_fault_is_explained_as_an_abstention(
         ("scratch", FOUR_MEMBERS, "ungoverned"),
     ],
 )
-async def test_what_would_be_decided(
+async def test_dry_run_predicts_outcome(
     autojump_clock: object, output: str, reachable: tuple[str, ...], outcome: str
 ) -> None:
     world = MemoryCoalition()
@@ -100,7 +100,7 @@ async def test_what_would_be_decided(
     assert answer.outcome == outcome
 
 
-async def test_data_of_a_former_member_stays_governed(autojump_clock: object) -> None:
+async def test_former_members_data_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
     world = MemoryCoalition()
     node, reads = (
@@ -118,7 +118,7 @@ async def test_data_of_a_former_member_stays_governed(autojump_clock: object) ->
     assert "writes this asset has left the coalition" in refused.to_json.hint
 
 
-def test_what_would_be_withheld_after_an_approval_is_said() -> None:
+def test_dry_run_shows_restrictions_that_would_apply_after_approval() -> None:
     world = MemoryCoalition(policy=build_policy_body(RULES + APPROVED))
     core = create_standalone_core(world, NORTH)
     output = OutputSpec("released", columns=["inst", "time", "age"], isolates=True)

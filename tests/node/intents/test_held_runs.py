@@ -93,7 +93,7 @@ async def until_waiting(house: InProcessNode, count: int) -> list[Any]:
     return rows
 
 
-async def test_ticks_of_a_schedule_wait_for_the_same_once(house):
+async def test_identical_schedule_ticks_are_held_only_once(house):
     first = await launch(house, "tick-1", unit("pooled"), recurring=True)
     assert (first.steps[0].outcome, first.held_already) == ("defer", "")
     for tick in ("tick-2", "tick-3"):
@@ -114,7 +114,7 @@ async def test_ticks_of_a_schedule_wait_for_the_same_once(house):
         assert (said.steps[0].intent, said.held_already) == ("", "")
 
 
-async def test_every_held_run_knows_where_its_intent_stands(house):
+async def test_every_held_run_reports_status_of_shared_intent(house):
     first = await launch(house, "run-1", unit("pooled"), recurring=True)
     await launch(house, "run-2", unit("pooled"))
     for run in ("run-1", "run-2"):
@@ -125,7 +125,7 @@ async def test_every_held_run_knows_where_its_intent_stands(house):
         assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
-async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house):
+async def test_intent_is_withdrawn_when_last_waiting_run_ends(house):
     intent = (await launch(house, "run-1", unit("pooled"), unit("plain/a"))).steps[0].intent
     await launch(house, "run-2", unit("pooled"))
     assert await end(house, "run-1") == []
@@ -141,7 +141,7 @@ async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house)
 
 
 @pytest.mark.quick
-async def test_what_is_launched_while_automation_has_no_credential_is_held(place: Path) -> None:
+async def test_run_is_held_while_automation_credential_is_missing(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,))) as houses:
         (said,) = (await launch(houses[NORTH], "run-1", unit("plain/a"))).steps
         assert (said.outcome, [need.code for need in said.needs]) == ("defer", ["credential_missing"])
@@ -152,7 +152,7 @@ async def test_what_is_launched_while_automation_has_no_credential_is_held(place
         assert said.outcome == "execute"
 
 
-async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(house):
+async def test_ending_reexecution_withdraws_intent_of_original_run(house):
     # Its step waited for the decision by itself, until the run failed.
     intent = (await launch(house, "run-1", unit("pooled"), holds=False)).steps[0].intent
     again = await launch(house, "run-2", unit("pooled"), resumes=["run-1"])
@@ -161,7 +161,7 @@ async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(ho
     assert await waiting(house) == []
 
 
-async def test_a_run_whose_input_was_made_anew_is_asked_for_again(house):
+async def test_held_run_gets_new_intent_when_input_is_rematerialized(house):
     await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"first")
     before = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
     assert (await standing(house, "run-1")).standing == "waits"
@@ -176,7 +176,7 @@ async def test_a_run_whose_input_was_made_anew_is_asked_for_again(house):
     assert [row["intent"] for row in await waiting(house)] == [after]
 
 
-async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
+async def test_why_reports_code_change_while_run_was_held(house):
     before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
     await launch(house, "run-1", unit("pooled"))
     why = partial(run_comity, "why", "run-1", "--home", house.home.path)
@@ -191,7 +191,7 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
     assert f"requested with code {after}; {changed}" in text
 
 
-async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(house):
+async def test_resumed_or_deduplicated_run_leaves_no_stale_intent(house):
     """People would be asked to approve work on data that was made anew since, until the intent expires."""
     await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"1")
     await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)
@@ -208,7 +208,7 @@ async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_t
     assert await waiting(house) == []
 
 
-async def test_a_step_that_waits_by_itself_keeps_its_intent(house):
+async def test_ending_held_run_keeps_intent_of_running_step(house):
     asked = await submit_step(house, build_step_request("pooled", run="running", context=CONTEXT, wait_s=0.3))
     launched = await launch(house, "held", unit("pooled"))
     assert launched.steps[0].intent == asked.intent
@@ -216,7 +216,7 @@ async def test_a_step_that_waits_by_itself_keeps_its_intent(house):
     assert [row["intent"] for row in await waiting(house)] == [asked.intent]
 
 
-async def test_what_would_make_the_same_is_told_apart(house):
+async def test_waiting_list_distinguishes_intents_for_same_output(house):
     asked: list[str] = []
     await materialize_output(house, await submit_step(house, build_step_request("plain/b")), b"b")
     for number in (1, 2):
@@ -240,7 +240,7 @@ async def test_what_would_make_the_same_is_told_apart(house):
         )
 
 
-async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
+async def test_partners_are_not_asked_to_approve_withdrawn_intent(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         asked = await launch(north, "run-1", unit("pooled"), purpose="care")
@@ -264,7 +264,7 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
             assert (missed in said.output) == (house is south)
 
 
-async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path) -> None:
+async def test_withdrawn_intents_and_held_runs_survive_restart(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
@@ -284,7 +284,7 @@ async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path)
 
 
 @pytest.mark.quick
-async def test_waiting_selects_by_data_class_with_and_without_an_intent(house):
+async def test_waiting_filters_by_data_class_with_or_without_intent(house):
     async def assets_of(data_class):
         words = ("waiting", "--class", data_class, "--json", "--home", house.home.path)
         rows = (await trio.to_thread.run_sync(run_comity, *words)).json
@@ -297,7 +297,7 @@ async def test_waiting_selects_by_data_class_with_and_without_an_intent(house):
 
 
 @pytest.mark.quick
-async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
+async def test_run_with_missing_input_is_listed_until_it_proceeds(house):
     held = await launch(house, "run-1", unit("plain/a", "patients"))
     assert held.steps[0].intent == ""
     (row,) = await waiting(house)
@@ -327,7 +327,7 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
 
 
 @pytest.mark.quick
-async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
+async def test_relaunch_in_same_second_as_withdrawal_creates_new_intent(house):
     intents: set[str] = set()
     for _ in range(3):
         asked = await launch(house, "run-1", unit("pooled"), wait_s=0.0)
@@ -337,7 +337,7 @@ async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
 
 
 @pytest.mark.quick
-def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
+def test_held_run_is_unlisted_when_queue_stops_polling() -> None:
     core = create_standalone_core(MemoryCoalition(), NORTH)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer"))])
@@ -356,7 +356,7 @@ def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
 
 
 @pytest.mark.quick
-def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
+def test_ticket_for_multi_purpose_run_has_no_purpose() -> None:
     """A ticket for one purpose would not cover the other steps."""
     world = MemoryCoalition()
     core = create_standalone_core(world, NORTH)
@@ -371,7 +371,7 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
 
 
 @pytest.mark.quick
-def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
+def test_run_with_missing_input_notifies_only_once() -> None:
     core, teller = create_standalone_core(MemoryCoalition(), NORTH), IntentChangeDetector()
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     cause = CodedReason("input_without_lineage", message="it is not here")
@@ -391,7 +391,7 @@ def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
 
 
 @pytest.mark.quick
-def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -> None:
+def test_run_status_is_unknown_if_intent_was_not_resumed_after_restart() -> None:
     core, intent = create_standalone_core(MemoryCoalition(), NORTH), bytes(32)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     update_held_run(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
@@ -402,7 +402,7 @@ def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -
         assert said.standing == stands
 
 
-async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(house):
+async def test_operator_withdrawal_of_intent_updates_its_held_runs(house):
     intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
     words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
     said = await trio.to_thread.run_sync(lambda: run_comity(*words))
@@ -418,7 +418,7 @@ async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(h
 
 
 @pytest.mark.quick
-def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew() -> None:
+def test_oldest_wait_metric_counts_from_when_run_was_first_held() -> None:
     core = create_standalone_core(MemoryCoalition(), NORTH)
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))

@@ -70,7 +70,7 @@ def codes(answer: Any) -> list[str]:
 
 
 @pytest.mark.slow
-async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
+async def test_step_reuses_permit_obtained_at_launch(house):
     for_care = dataclasses.replace(unit("plain/b"), purpose="care")
     answer = await ask(house, launch(unit("plain/a"), for_care, unit("free"), purpose="survival_study"))
     assert [each.outcome for each in answer.steps] == ["execute", "execute", "ungoverned"]
@@ -85,7 +85,7 @@ async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
 
 
 @pytest.mark.slow
-async def test_each_step_has_an_answer_of_its_own(house):
+async def test_launch_returns_separate_outcome_for_each_step(house):
     form = launch(
         unit("plain/a"), unit("forbidden/x"), unit("pooled"), unit("plain/c", "patients"), wait_s=0.5
     )
@@ -100,7 +100,7 @@ async def test_each_step_has_an_answer_of_its_own(house):
     assert (unknown.standing, unknown.steps) == ("unknown", {})
 
 
-async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(house):
+async def test_restricted_launch_distinguishes_deferred_from_refused_outputs(house):
     together = [*unit("plain/a").outputs, *unit("pooled").outputs, *unit("forbidden/x").outputs]
     answer = await ask(house, launch(LaunchStepSpec("all", together)))
     (said,) = answer.steps
@@ -109,7 +109,7 @@ async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_
 
 
 @pytest.mark.slow
-async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place: Path) -> None:
+async def test_all_or_nothing_step_is_deferred_if_one_output_needs_approval(place: Path) -> None:
     both = LaunchStepSpec("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
     async with run_solo_node(place) as house:
         (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
@@ -120,7 +120,7 @@ async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place:
         assert (again.intent, again.outcome) == (said.intent, "defer")
 
 
-async def test_later_steps_are_explained_and_not_filed(house):
+async def test_later_steps_are_dry_run_and_not_submitted(house):
     await materialize_released_asset(house)
     later = [unit("plain/later", "released"), unit("forbidden/later", "released"), unit("nobodys")]
     answer = await ask(house, launch(unit("plain/a"), later=later))
@@ -133,13 +133,13 @@ async def test_later_steps_are_explained_and_not_filed(house):
     ("changes", "code"),
     [({"credential": "00" * 32}, "credential_unknown"), ({"ticket": "nonsense"}, "ticket_unreadable")],
 )
-async def test_what_is_wrong_with_a_launch_is_its_answer(changes, code, house):
+async def test_invalid_credential_or_ticket_refuses_every_step(changes, code, house):
     answer = await ask(house, launch(unit("plain/a"), later=[unit("plain/b")], **changes))
     assert [(each.outcome, codes(each)) for each in answer.steps] == [("refuse", [code])]
     assert [(each.outcome, codes(each)) for each in answer.later] == [("refuse", [code])]
 
 
-async def test_a_launch_that_is_too_large_is_no_form(house):
+async def test_rejects_oversized_launch_request(house):
     for form in (
         launch(*[unit("plain/a")] * 257),
         launch(later=[unit("plain/a")] * 65),
@@ -153,7 +153,7 @@ async def test_a_launch_that_is_too_large_is_no_form(house):
 # Repeats
 
 
-async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_once(house):
+async def test_refused_recurring_run_is_not_resubmitted_immediately(house):
     first = await ask(house, launch(unit("forbidden/x"), run="tick-1", recurring=True))
     for number in range(2, 6):
         again = await ask(house, launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True))
@@ -169,7 +169,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
 
 
 @pytest.mark.slow
-async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
+async def test_cached_refusal_is_reused_until_relevant_record_arrives(house):
     held = (await publish_automation_credential(house, subject="node/other")).id.hex()
 
     async def tick(number: int) -> StepResponse:
@@ -192,14 +192,14 @@ async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
 
 
 @pytest.mark.slow
-async def test_what_is_permitted_is_asked_for_each_time(house):
+async def test_permitted_recurring_run_gets_permit_on_every_tick(house):
     for number in range(3):
         answer = await ask(house, launch(unit("plain/a"), run=f"tick-{number}", recurring=True))
         assert answer.steps[0].outcome == "execute"
         await materialize_output(house, answer.steps[0], str(number).encode())
 
 
-def test_pauses_between_refusals_double_up_to_an_hour() -> None:
+def test_refusal_backoff_doubles_up_to_one_hour() -> None:
     repeats, now, pauses = RefusalBackoff(), 1_000, list[int]()
     for number in range(9):
         repeats.record_refusal(b"step", bytes([number]), now, b"7")
@@ -216,7 +216,7 @@ def test_pauses_between_refusals_double_up_to_an_hour() -> None:
     assert repeats.get_active_refusal(b"step", now + 59, b"8") is not None
 
 
-def test_refusals_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusal_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CACHED_REFUSALS_MAX", 2)
     repeats = RefusalBackoff()
     for number in range(4):

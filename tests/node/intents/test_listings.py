@@ -50,7 +50,7 @@ def flooded() -> tuple[MemoryCoalition, CoalitionCore, list[SignedRecord]]:
     return world, core, own
 
 
-def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
+def test_flood_of_decisions_and_revocations_does_not_hide_other_members() -> None:
     world, core, own = flooded()
     decided = {row["decision"] for row in intents_and_decisions.list_recent_decisions(core)}
     shown: Any = page_views.build_decided_view(core)["rows"]

@@ -23,7 +23,7 @@ from memory_coalition import INSTITUTE, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
 
-def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
+def test_draft_finds_previous_version_of_each_partition_in_few_queries(tmp_path: Path) -> None:
     names, queries = [f"{number:03}" for number in range(500)], list[str]()
     outputs = [OutputSpec("plain/a", name, reversible=name != "007") for name in reversed(names)]
     world = MemoryCoalition()

@@ -26,7 +26,7 @@ COLUMNS = [QUESTION, "количество", QUESTION * 20]
 
 
 @pytest.mark.slow
-async def test_names_go_into_records_and_come_back(place: Path) -> None:
+async def test_unicode_names_round_trip_through_records(place: Path) -> None:
     async with run_solo_node(place) as house:
         outputs = [OutputSpec(ASSET, columns=COLUMNS, media_type="text/csv")]
         answer = await submit_step(house, build_step_request(ASSET, outputs=outputs))
@@ -58,7 +58,7 @@ async def test_names_go_into_records_and_come_back(place: Path) -> None:
         assert reason["parameters"]["column"] == COLUMNS[2].replace("\n", "_x000A_")[:255]
 
 
-def test_the_first_edition_has_shorter_names_and_says_so() -> None:
+def test_first_edition_rejects_long_column_name_and_suggests_upgrade() -> None:
     world = MemoryCoalition()
     intent = decode_body(world[NORTH].intent("plain/a", columns=[QUESTION.replace("\n", " ") * 7]))
     require_within_limits(intent, Edition.SECOND)

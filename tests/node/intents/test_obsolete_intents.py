@@ -28,7 +28,7 @@ def standing(node: VirtualTimeNode, intent: str) -> str:
     return tracked.status
 
 
-async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_clock) -> None:
+async def test_intent_is_withdrawn_when_input_has_newer_version(autojump_clock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         node = nodes[INSTITUTE]
@@ -64,7 +64,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         assert await withdrawn(node) == []
 
 
-async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> None:
+async def test_intent_is_withdrawn_when_its_slot_is_taken(autojump_clock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         node = nodes[INSTITUTE]
@@ -80,7 +80,7 @@ async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> No
         assert await withdrawn(node) == [asked.intent]
 
 
-async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock) -> None:
+async def test_intent_is_withdrawn_when_credential_expires(autojump_clock) -> None:
     world = MemoryCoalition()
     brief = world[INSTITUTE].credential(
         "automation/brief", kind="automation", held_by="node/n1", not_after=START + 2 * REQUESTER_WAIT_S
@@ -110,7 +110,7 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock)
         assert await withdrawn(node) == [asked.intent]
 
 
-async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_approves_it(
+async def test_deferred_intent_is_refused_when_input_fails_check(
     autojump_clock,
 ) -> None:
     world = MemoryCoalition()

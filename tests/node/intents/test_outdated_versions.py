@@ -93,7 +93,9 @@ class Reader:
 
 
 @pytest.mark.parametrize("member", [NORTH, INSTITUTE])
-async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock: object, member: str) -> None:
+async def test_input_with_newly_withheld_column_is_blocked_until_rematerialized(
+    autojump_clock: object, member: str
+) -> None:
     reader = Reader(member)
     assert reader.ask(reads())
     reader.withhold("sex", "time")
@@ -128,7 +130,7 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
     assert reader.ask(reads())
 
 
-async def test_a_step_whose_outputs_lack_the_columns_goes_on(autojump_clock: object) -> None:
+async def test_step_proceeds_if_outputs_omit_withheld_columns(autojump_clock: object) -> None:
     reader = Reader(INSTITUTE)
     reader.withhold("sex")
     assert reader.ask(reads(columns=["status", "ph_ecog"]))
@@ -142,7 +144,7 @@ async def test_a_step_whose_outputs_lack_the_columns_goes_on(autojump_clock: obj
         reader.ask(both)
 
 
-async def test_a_stricter_policy_stops_nothing_that_it_does_not_withhold(autojump_clock: object) -> None:
+async def test_stricter_policy_does_not_block_version_without_withheld_column(autojump_clock: object) -> None:
     reader = Reader(INSTITUTE)
     reader.withhold("inst")  # the version never had it
     assert reader.ask(reads())

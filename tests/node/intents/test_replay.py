@@ -119,7 +119,7 @@ async def made_twice(north: InProcessNode) -> tuple[str, str]:
 # Permits, starts and attempts
 
 
-async def test_a_permit_for_a_second_run(place: Path) -> None:
+async def test_used_permit_cannot_be_reused_by_second_run(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         await materialize_output(north, first, b"first")
@@ -129,7 +129,7 @@ async def test_a_permit_for_a_second_run(place: Path) -> None:
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
 
 
-async def test_a_start_for_a_second_actuation(place: Path) -> None:
+async def test_start_record_cannot_be_reused_for_second_materialization(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit_step(north, build_step_request("plain/a"))
         started = await north.call_api(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
@@ -141,7 +141,7 @@ async def test_a_start_for_a_second_actuation(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(place: Path) -> None:
+async def test_resuming_run_is_evaluated_under_its_own_credential_and_purpose(place: Path) -> None:
     """As a graph does that somebody else executes again from where it failed."""
     async with two(place) as (north, _):
         wide, narrow = [
@@ -161,7 +161,7 @@ async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(pl
         assert other.intent != first.intent
 
 
-async def test_an_attempt_number_is_used_once(place: Path) -> None:
+async def test_attempt_numbers_are_unique_and_limited(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit_step(north, build_step_request("plain/a"))
         shown = await north.call_api(lambda client: client.get_intent(answer.intent), "reader")
@@ -174,7 +174,7 @@ async def test_an_attempt_number_is_used_once(place: Path) -> None:
         assert await refused_start(north, answer.intent) == "attempts_used"
 
 
-async def test_a_start_of_another_node_or_another_run(place: Path) -> None:
+async def test_rejects_start_record_of_other_node_or_run(place: Path) -> None:
     async with two(place) as (north, south):
         theirs = await submit_step(south, build_step_request("plain/a"))
         foreign = await south.call_api(
@@ -194,7 +194,7 @@ async def test_a_start_of_another_node_or_another_run(place: Path) -> None:
 # Files and lineage
 
 
-async def test_a_partners_older_genuine_version(place: Path) -> None:
+async def test_rejects_superseded_version_of_partner_asset(place: Path) -> None:
     """The writer is asked for what is newest: without a run, and in one, whose decision says which version is read."""
     async with two(place) as (north, south):
         first, second = await made_twice(north)
@@ -211,7 +211,7 @@ async def test_a_partners_older_genuine_version(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_an_own_older_file_says_which_run_made_the_newer_one(place: Path) -> None:
+async def test_error_for_superseded_own_file_names_run_that_wrote_newer_version(place: Path) -> None:
     """Two programs make one asset in two folders, and somebody reads the older one."""
     async with two(place) as (north, _):
         first, _ = await made_twice(north)
@@ -224,7 +224,7 @@ async def test_an_own_older_file_says_which_run_made_the_newer_one(place: Path) 
         assert "by dagster run run-2, step plain/a), which is stored wherever that run writes" in newer
 
 
-async def test_a_partners_older_version_while_its_writer_is_down(place: Path) -> None:
+async def test_old_version_of_offline_writer_is_readable_until_newer_one_is_seen(place: Path) -> None:
     """Who has seen the newer one refuses the older. Who has not cannot know: it reads what is genuine."""
     homes = create_coalition(place, TWO)
     async with open_node_group() as here:
@@ -248,7 +248,7 @@ async def test_a_partners_older_version_while_its_writer_is_down(place: Path) ->
         assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
 
 
-async def test_a_genuine_file_of_another_partition(place: Path) -> None:
+async def test_rejects_genuine_file_from_other_partition(place: Path) -> None:
     async with two(place) as (north, south):
         sidecars = {name: await make_partition(north, name, name.encode()) for name in ("monday", "tuesday")}
         right = reading(b"monday", sidecars["monday"], partition="monday")
@@ -258,7 +258,7 @@ async def test_a_genuine_file_of_another_partition(place: Path) -> None:
         assert said.causes[0].parameters["made_partition"] == "tuesday"
 
 
-async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
+async def test_sidecar_cannot_vouch_for_other_asset_or_content(place: Path) -> None:
     """A sidecar of another asset or another run's version vouches for the bytes that it was made for alone."""
     async with two(place) as (north, south):
         mine = await materialize_output(
@@ -288,7 +288,7 @@ async def with_person(north: InProcessNode, wish: CredentialOptions) -> SigningI
     return create_signing_context(north.home).load_holder_identity(path, credential)
 
 
-async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
+async def test_ticket_bound_to_run_is_refused_for_other_run(place: Path) -> None:
     async with two(place) as (north, _):
         wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
         holder = await with_person(north, wish)
@@ -313,7 +313,7 @@ async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
         assert [(c.code, c.parameters["bound"]) for c in second.causes] == [("ticket_bound", "run")]
 
 
-async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
+async def test_ticket_without_run_id_is_valid_only_for_first_run(place: Path) -> None:
     """One that names no run is for the first that comes with it, whatever its id."""
     async with two(place) as (north, _):
         wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
@@ -331,7 +331,7 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
         assert caught.value.code == "ticket_used"
 
 
-async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
+async def test_permit_started_by_one_run_is_refused_for_another(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         started = await north.call_api(
@@ -355,7 +355,7 @@ async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
+async def test_run_cannot_start_under_permit_it_never_requested(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         # Something else that the other run asked for is no claim, and neither is saying that it resumes the first.
@@ -371,7 +371,7 @@ async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
         assert started.attempt == 1
 
 
-async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) -> None:
+async def test_unstarted_permit_can_be_taken_over_by_identical_run(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         second = await submit_step(north, build_step_request("plain/a", run="run-2"))
@@ -387,7 +387,7 @@ async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) 
 
 
 @pytest.mark.quick
-async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> None:
+async def test_permit_with_legacy_code_digest_is_reused_for_same_code(place: Path) -> None:
     """They named all files of the evidence, with those that nothing uses."""
     whole, used = sha256(b"all files").hex(), sha256(b"files that may run").hex()
     evidence = StepMeasurement("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
@@ -403,7 +403,7 @@ async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> 
 
 
 @pytest.mark.quick
-async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> None:
+async def test_permit_is_not_reused_for_different_configuration(place: Path) -> None:
     async with two(place) as (north, _):
 
         async def asked(run: str, configuration: bytes) -> str:
@@ -415,7 +415,7 @@ async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> Non
         assert await asked("run-3", sha256(b"a.csv")) == first
 
 
-async def test_only_the_run_that_takes_the_place_of_another_goes_on_for_it(place: Path) -> None:
+async def test_only_designated_continuation_run_can_continue_run(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         child = compute_continuation_id("run-1")
@@ -431,7 +431,7 @@ async def test_only_the_run_that_takes_the_place_of_another_goes_on_for_it(place
             assert caught.value.code == "form_invalid"
 
 
-async def test_an_approval_of_another_intent(place: Path) -> None:
+async def test_approval_does_not_apply_to_other_intent(place: Path) -> None:
     async with two(place) as (north, south):
         await materialize_released_asset(north)
         wish = CredentialOptions(

@@ -51,7 +51,7 @@ async def start(
     return await house.call_api(lambda client: client.start_output(form))
 
 
-async def test_partitions_begin_together(place: Path) -> None:
+async def test_adjacent_partitions_share_one_start_record(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, *DAYS)
@@ -75,7 +75,7 @@ async def test_partitions_begin_together(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_members_of_the_first_edition_get_a_start_for_each_partition(
+async def test_first_edition_uses_one_start_record_per_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, vectors = compute_engine_id(Edition.FIRST), compute_vectors_digest(Edition.FIRST)
@@ -87,7 +87,7 @@ async def test_members_of_the_first_edition_get_a_start_for_each_partition(
 
 
 @pytest.mark.slow
-async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -> None:
+async def test_batch_start_stops_at_first_partition_that_cannot_start(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer = await asked(house)
         third = await start(house, answer, DAYS[2])
@@ -104,7 +104,7 @@ async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -
         assert (await start(house, answer, DAYS[3])).attempt == 1
 
 
-async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
+async def test_partition_missing_from_permit_is_not_started(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, DAYS[0], "2027-01-01", DAYS[1])
@@ -113,7 +113,7 @@ async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
             await start(house, answer, DAYS[0], *["x"] * (ADDITIONAL_PARTITIONS_MAX + 1))
 
 
-async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(place: Path) -> None:
+async def test_batch_materialization_stops_at_first_invalid_version(place: Path) -> None:
     async with run_solo_node(place) as house:
         answer = await asked(house)
         begun = await start(house, answer, *DAYS)
@@ -155,7 +155,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
 
 
 @pytest.mark.slow
-async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_bring_back_a_lost_store(
+async def test_partition_sidecars_deduplicate_intent_and_can_restore_lost_store(
     place: Path,
 ) -> None:
     def has_intent(sidecar: str) -> bool:

@@ -47,7 +47,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalNode]:
         yield found
 
 
-def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNode) -> None:
+def test_project_rules_set_organization_and_cover_only_its_assets(node: LocalNode) -> None:
     apply_project_policy(node)
     config = read_config(NodeDirectory(node.home).config)
     assert (config.member, config.purpose) == ("clinic.example", "survival_study")
@@ -57,7 +57,7 @@ def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNo
     assert EXTERNAL_DOMAIN.encode() not in policy.body_bytes
 
 
-def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: LocalNode) -> None:
+def test_edited_rules_create_new_epoch_and_invalid_rules_change_nothing(node: LocalNode) -> None:
     apply_project_policy(node)
     held = NodeDirectory(node.home).coalition.read_bytes()
     (node.rules_dir / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
@@ -77,7 +77,7 @@ def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: Lo
 
 
 @pytest.mark.slow
-async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
+async def test_local_node_exits_when_idle(node: LocalNode) -> None:
     apply_project_policy(node)
     contents, asked = read_node_directory(NodeDirectory(node.home)), trio.Event()
 

@@ -50,7 +50,9 @@ def restored(file: Path, place: Path, home: NodeDirectory, status: int = 0) -> A
 
 
 @pytest.mark.slow
-def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_restore_creates_valid_node_directory_with_new_node_key(
+    made: tuple[NodeDirectory, Path], place: Path
+) -> None:
     home, file = made
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     restored(file, place, home)
@@ -68,7 +70,7 @@ def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], 
     assert [path.name for path in place.iterdir()] == ["new"]
 
 
-def test_no_key_that_signs_and_no_token_is_in_a_backup(made: tuple[NodeDirectory, Path]) -> None:
+def test_backup_contains_no_signing_keys_or_tokens(made: tuple[NodeDirectory, Path]) -> None:
     home, file = made
     data = file.read_bytes()
     secrets = [home.get_key_path("node"), home.get_key_path("organization"), *home.tokens.iterdir()]
@@ -131,7 +133,7 @@ HOSTILE: dict[str, Callable[[list[Entry]], list[Entry]]] = {
 
 
 @pytest.mark.parametrize("how", HOSTILE)
-def test_what_was_not_made_so_is_refused_and_leaves_nothing(
+def test_malicious_archive_is_rejected_and_leaves_no_files(
     made: tuple[NodeDirectory, Path], place: Path, how: str
 ) -> None:
     home, file = made
@@ -142,7 +144,7 @@ def test_what_was_not_made_so_is_refused_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("where", ["{}/elsewhere", "../elsewhere", "tokens/operator", "keys/node.next.pem"])
-def test_settings_of_a_backup_put_no_file_where_they_please(
+def test_backup_settings_cannot_write_files_to_arbitrary_paths(
     made: tuple[NodeDirectory, Path], place: Path, where: str
 ) -> None:
     """A key or a token that somebody knows already would be certified, or let in."""
@@ -163,7 +165,7 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
     assert (new.path / read_config(new.config).notify_secret_file).read_bytes() == data
 
 
-def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) -> None:
+def test_external_store_is_restored_into_node_directory(place: Path) -> None:
     home = create_coalition(place, (NORTH, SOUTH))[NORTH]
     kept = replace(read_config(home.config), store=place / "disk/store")
     write_config(home.config, kept, replace=True)
@@ -176,7 +178,7 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
 
 
 @pytest.mark.slow
-def test_a_backup_has_the_indexes_and_can_always_be_restored(
+def test_backup_includes_subject_indexes_and_fails_if_not_restorable(
     made: tuple[NodeDirectory, Path], place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
@@ -193,7 +195,7 @@ def test_a_backup_has_the_indexes_and_can_always_be_restored(
         backups.write_backup(home, place / "b", force=True)
 
 
-def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_truncated_backup_is_rejected_at_any_length(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     data = file.read_bytes()
     for size in (0, 100, 512, 4_096, len(data) // 2, len(data) - 12_000):
@@ -202,7 +204,7 @@ def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[NodeDirectory
         assert not (place / "new").exists(), size
 
 
-def test_a_damaged_store_is_not_backed_up(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_of_corrupt_store_fails(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, _ = made
     copy = NodeDirectory(place / "copy")
     shutil.copytree(home.path, copy.path, copy_function=shutil.copy2)
@@ -214,7 +216,9 @@ def test_a_damaged_store_is_not_backed_up(made: tuple[NodeDirectory, Path], plac
     assert [path.name for path in place.iterdir()] == ["copy"]
 
 
-def test_nothing_is_written_over(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_and_restore_do_not_overwrite_existing_files(
+    made: tuple[NodeDirectory, Path], place: Path
+) -> None:
     home, file = made
     with pytest.raises(ConfigError, match="--force"):
         backups.write_backup(home, file)
@@ -225,7 +229,7 @@ def test_nothing_is_written_over(made: tuple[NodeDirectory, Path], place: Path) 
     restored(file, place, home)
 
 
-def test_an_own_empty_folder_is_filled_without_writing_beside_it(
+def test_restore_into_empty_directory_does_not_write_to_parent(
     made: tuple[NodeDirectory, Path], place: Path
 ) -> None:
     """The user of the service owns /var/lib/comity, and cannot write in /var/lib."""
@@ -247,7 +251,7 @@ def copied_at(home: NodeDirectory) -> int:
 
 
 @pytest.mark.slow
-def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_restored_store_is_flagged_as_copy(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home, file = made
     before = int(time.time())
     restored(file, place, home)
@@ -261,9 +265,7 @@ def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[NodeDirectory, Pat
     assert copied_at(home) == 0
 
 
-def test_a_store_that_other_programs_write_to_is_copied_whole(
-    made: tuple[NodeDirectory, Path], place: Path
-) -> None:
+def test_backup_is_consistent_during_concurrent_write(made: tuple[NodeDirectory, Path], place: Path) -> None:
     """A snapshot is of one moment, and holds up nobody: a writer is in the middle of something."""
     home, _ = made
     writer = sqlite3.connect(home.store, isolation_level=None)
@@ -286,7 +288,7 @@ def prepared(path: Path) -> NodeDirectory:
     return home
 
 
-def test_no_backup_takes_the_place_of_a_pipe(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_refuses_to_replace_fifo(made: tuple[NodeDirectory, Path], place: Path) -> None:
     """As `/dev/stdout` is, where somebody sends it to another machine."""
     pipe = place / "pipe"
     os.mkfifo(pipe)
@@ -295,7 +297,7 @@ def test_no_backup_takes_the_place_of_a_pipe(made: tuple[NodeDirectory, Path], p
     assert pipe.is_fifo()
 
 
-def test_an_error_names_the_file_that_is_wrong(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_error_names_unreadable_or_unwritable_file(made: tuple[NodeDirectory, Path], place: Path) -> None:
     """Not the backup, if a file of the home cannot be read, or a file of the new home cannot be written."""
     home = NodeDirectory(place / "home")
     shutil.copytree(made[0].path, home.path)
@@ -310,7 +312,7 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[NodeDirectory, Path],
 
 
 @pytest.mark.slow
-def test_a_backup_has_the_requests_of_agents(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_includes_agent_requests(made: tuple[NodeDirectory, Path], place: Path) -> None:
     home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
     execute_sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
     backups.write_backup(home, place / "b")

@@ -59,7 +59,7 @@ def learned_from(file: CoalitionFile) -> GovernanceRecords:
 
 
 @pytest.mark.slow
-async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Path) -> None:
+async def test_node_writes_received_epoch_to_node_directory(place: Path) -> None:
     """One member joins with the file; the other's node hears of it, and what its home hands out follows."""
     homes = create_coalition(place, (NORTH, SOUTH))
     newcomer = create_member(place, UNI, listen="127.0.0.1:4001")
@@ -80,7 +80,7 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
     assert (said["epoch"], [member["member"] for member in said["members"]]) == (1, [NORTH, SOUTH, UNI])
 
 
-def test_a_file_is_continued_by_what_a_node_learned(place: Path) -> None:
+def test_coalition_file_is_extended_with_received_epochs(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     newcomer = create_member(place, UNI)
     held = read_coalition_file(homes[SOUTH].coalition)
@@ -96,7 +96,7 @@ def test_a_file_is_continued_by_what_a_node_learned(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_draft_that_others_finished_is_a_draft_no_more(place: Path) -> None:
+def test_draft_is_cleared_when_others_finalize_it(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     newer = grown(homes, create_member(place, UNI))
     held = read_coalition_file(homes[SOUTH].coalition)
@@ -106,7 +106,7 @@ def test_a_draft_that_others_finished_is_a_draft_no_more(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_nodes_many_certificates_do_not_fill_the_file(place: Path) -> None:
+def test_certificates_in_coalition_file_are_capped_per_member(place: Path) -> None:
     """A newcomer's organization may sign any number; the newest of each of its nodes is written."""
     homes = create_coalition(place, (NORTH, SOUTH))
     newcomer = create_member(place, UNI)
@@ -132,7 +132,7 @@ def test_a_nodes_many_certificates_do_not_fill_the_file(place: Path) -> None:
     assert {r.header.number for r in written if r.header.name != card.node} == {2}
 
 
-def test_ballots_begin_with_the_present_keys_of_nodes(place: Path) -> None:
+def test_enabling_ballots_uses_current_node_keys(place: Path) -> None:
     """A node has a new key after a restore. The files of the other members had its key of before."""
     homes, now = create_coalition(place), int(time.time())
     held = read_coalition_file(homes[NORTH].coalition)
@@ -153,7 +153,7 @@ def test_ballots_begin_with_the_present_keys_of_nodes(place: Path) -> None:
     assert get_ballot_key(decode_epoch(drafted.draft), SOUTH) == card.node_key
 
 
-def test_another_chain_changes_no_home(place: Path) -> None:
+def test_epochs_of_other_coalition_leave_coalition_file_unchanged(place: Path) -> None:
     homes = create_coalition(place / "one", (NORTH, SOUTH))
     others = create_coalition(place / "two", (NORTH, SOUTH))
     home = homes[NORTH]
@@ -164,7 +164,7 @@ def test_another_chain_changes_no_home(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_new_is_written_once(place: Path) -> None:
+def test_sync_writes_new_epoch_only_once(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     home = homes[SOUTH]
     newer = grown(homes, create_member(place, UNI))
@@ -178,7 +178,7 @@ def test_what_is_new_is_written_once(place: Path) -> None:
     assert home.get_epoch_roots_path(1).read_text() == home.roots.read_text()
 
 
-def test_a_home_that_cannot_be_written_says_so(place: Path) -> None:
+def test_unwritable_node_directory_raises_config_error(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     home = homes[NORTH]
     home.get_epoch_roots_path(0).parent.write_text("in the way")

@@ -131,7 +131,9 @@ COALITION = [
     [("node.toml", *case) for case in SETTINGS]
     + [pytest.param("coalition.toml", *case, marks=pytest.mark.slow) for case in COALITION],
 )
-def test_a_mistake_in_a_file(place: Path, name: str, old: str, new: str, key: str, problem: str) -> None:
+def test_error_reports_file_line_key_and_problem(
+    place: Path, name: str, old: str, new: str, key: str, problem: str
+) -> None:
     file = place / "north" / name
     line = spoil(file, old, new)
     with pytest.raises(ConfigError) as caught:
@@ -151,7 +153,7 @@ def test_a_mistake_in_a_file(place: Path, name: str, old: str, new: str, key: st
         ),
     ],
 )
-def test_a_member_that_the_epoch_does_not_know(place: Path, old: str, new: str, problem: str) -> None:
+def test_rejects_member_that_does_not_match_epoch(place: Path, old: str, new: str, problem: str) -> None:
     file = place / "north/coalition.toml"
     spoil(file, old, new)
     line = file.read_text().split("[[members]]", 2)[:2]
@@ -195,12 +197,14 @@ def _remove(name: str) -> Callable[[Path], None]:
         (shutil.rmtree, "is not a node directory. To create one, run `comity node init`"),
     ],
 )
-def test_a_file_that_is_missing_or_another(place: Path, change: Callable[[Path], None], problem: str) -> None:
+def test_reports_missing_or_mismatched_file(
+    place: Path, change: Callable[[Path], None], problem: str
+) -> None:
     change(place / "north")
     assert problem in check(place).errors
 
 
-def test_a_sound_home_is_sound_without_its_card(place: Path) -> None:
+def test_node_directory_is_valid_without_card(place: Path) -> None:
     assert "are valid" in check(place, 0).output
     (place / "north/card.toml").unlink()
     assert "warning" not in check(place, 0).output
@@ -218,7 +222,7 @@ def test_a_sound_home_is_sound_without_its_card(place: Path) -> None:
         ),
     ],
 )
-def test_what_no_other_file_names_is_warned_of(
+def test_warns_about_setting_that_refers_to_unknown_name(
     place: Path, old: str, new: str, key: str, problem: str
 ) -> None:
     # The node starts all the same: a later epoch may name the purpose, a record certify the node.
@@ -249,7 +253,7 @@ DRAFTED = [
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("name", "old", "new", "key", "problem"), [*LINTED, *DRAFTED])
-def test_a_name_in_a_policy_or_taxonomy_that_names_nothing(
+def test_warns_about_undefined_name_in_policy_or_taxonomy(
     place: Path, name: str, old: str, new: str, key: str, problem: str
 ) -> None:
     file = place / "site" / name
@@ -262,7 +266,7 @@ def test_a_name_in_a_policy_or_taxonomy_that_names_nothing(
     assert (wanted in linted.output, linted.status) == ((name, old, new, key, problem) in LINTED,) * 2
 
 
-def test_an_option_that_names_no_member(place: Path) -> None:
+def test_rejects_publisher_option_with_unknown_member(place: Path) -> None:
     said = draft(place, place / "next.toml", "--publisher", "clinic-soth.example", status=2)
     assert (
         f"--publisher: clinic-soth.example is not a member of the coalition; did you mean {SOUTH}?"
@@ -270,7 +274,7 @@ def test_an_option_that_names_no_member(place: Path) -> None:
     )
 
 
-def test_a_class_within_one_that_is_not_there(place: Path) -> None:
+def test_rejects_class_with_unknown_parent(place: Path) -> None:
     file = place / "site/taxonomy.toml"
     line = spoil(file, '# within = "data-steward"', 'within = "data-stewart"')
     said = draft(place, place / "next.toml", status=2).errors
@@ -278,7 +282,7 @@ def test_a_class_within_one_that_is_not_there(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_two_nodes_at_one_address_are_warned_of(place: Path) -> None:
+def test_warns_about_two_nodes_with_same_address(place: Path) -> None:
     spoil(place / "south/card.toml", "/tcp/4102", "/tcp/4101")
     said = draft(place, place / "next.toml").output
     assert (

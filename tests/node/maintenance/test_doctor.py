@@ -73,7 +73,7 @@ def contents(path: Path) -> dict[str, tuple[bytes, int, int]]:
 
 
 @pytest.mark.slow
-def test_a_sound_home_has_nothing_wrong(home: NodeDirectory) -> None:
+def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
     findings = looked(home)
     assert [finding for finding in findings if finding.verdict == "wrong"] == []
     assert [name for name in CHECKS if not of(findings, name)] == []
@@ -94,7 +94,7 @@ def test_a_sound_home_has_nothing_wrong(home: NodeDirectory) -> None:
     }
 
 
-def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
+def test_doctor_modifies_no_files(home: NodeDirectory) -> None:
     with_store = Store(home.store)
     with_store.put(read_coalition_file(home.coalition).epochs, durable=True)
     with_store.close()
@@ -106,7 +106,7 @@ def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_that_a_crash_left_open_is_not_touched(home: NodeDirectory, place: Path) -> None:
+def test_store_left_open_by_crash_is_not_modified(home: NodeDirectory, place: Path) -> None:
     store = Store(home.store)
     store.put(read_coalition_file(home.coalition).epochs, durable=True)
     crashed = NodeDirectory(place / "crashed")
@@ -120,7 +120,7 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: NodeDirectory, plac
     assert {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()} == before
 
 
-def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: NodeDirectory) -> None:
+def test_partial_wal_checkpoint_is_not_reported_as_corruption(home: NodeDirectory) -> None:
     """As a kill or a full disk leaves it while the log goes into the file. The command would move it away."""
     Store(home.store).close()
     before = home.store.read_bytes()
@@ -140,7 +140,7 @@ def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: NodeDirecto
     assert the(looked(home), "store").verdict == "ok"
 
 
-def test_a_home_that_is_not_there(place: Path) -> None:
+def test_missing_node_directory_suggests_node_init(place: Path) -> None:
     findings = looked(NodeDirectory(place / "nowhere"))
     assert the(findings, "home").verdict == "wrong"
     assert the(findings, "home").command.startswith("comity node init")
@@ -149,7 +149,7 @@ def test_a_home_that_is_not_there(place: Path) -> None:
     assert run_comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("ERROR")
 
 
-def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
+def test_missing_coalition_suggests_coalition_join(place: Path) -> None:
     findings = looked(create_member(place, NORTH))
     assert the(findings, "coalition").verdict == "wrong"
     assert the(findings, "coalition").command.startswith("comity coalition join")
@@ -259,7 +259,7 @@ FAULTS: list[tuple[str, Callable[[NodeDirectory], object], str, str]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "plant", "sentence", "command"), FAULTS)
-def test_a_planted_fault_is_found(
+def test_injected_fault_is_reported_with_fix(
     home: NodeDirectory, check: str, plant: Callable[[NodeDirectory], object], sentence: str, command: str
 ) -> None:
     plant(home)
@@ -275,7 +275,7 @@ def test_a_planted_fault_is_found(
             assert find_usage_error(other.command) == ""
 
 
-def test_a_member_that_left_is_told(home: NodeDirectory) -> None:
+def test_reports_that_organization_is_not_member(home: NodeDirectory) -> None:
     config = read_config(home.config)
     write_config(home.config, replace(config, member=SOUTH, node=f"spiffe://{SOUTH}/node/n1"), replace=True)
     finding = the(looked(home), "membership")
@@ -284,7 +284,7 @@ def test_a_member_that_left_is_told(home: NodeDirectory) -> None:
 
 
 @pytest.mark.slow
-def test_a_certificate_that_ends_soon(home: NodeDirectory) -> None:
+def test_expiring_certificate_is_warning_and_expired_is_error(home: NodeDirectory) -> None:
     later = 365 * DAY_S - 10 * DAY_S
     soon, after = (
         the(looked(home, later=later), "certificate"),
@@ -295,18 +295,22 @@ def test_a_certificate_that_ends_soon(home: NodeDirectory) -> None:
     assert all(each.command.startswith("comity renew --home ") for each in (soon, after))
 
 
-def test_a_clock_before_the_first_epoch(home: NodeDirectory) -> None:
+def test_reports_clock_earlier_than_first_epoch(home: NodeDirectory) -> None:
     finding = the(looked(home, later=-2 * DAY_S), "clock")
     assert finding.verdict == "wrong"
     assert "before epoch 0 was signed" in finding.sentence
 
 
-def test_a_release_whose_engine_is_not_accepted(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_engine_that_coalition_does_not_accept(
+    home: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor_node_dir, "ENGINES", {bytes(32): Edition.SECOND})
     assert the(looked(home), "engine").verdict == "wrong"
 
 
-def test_packages_that_are_missing_or_others(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_missing_packages_and_version_mismatches(
+    home: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     versions: dict[str, str | None] = {"libp2p": "0.9.0", "cedarpy": "4.13.0", "hypercorn": None}
     real = doctor_machine._get_installed_version
     monkeypatch.setattr(doctor_machine, "_get_installed_version", lambda name: versions.get(name, real(name)))
@@ -323,14 +327,14 @@ def test_packages_that_are_missing_or_others(home: NodeDirectory, monkeypatch: p
 
 
 @pytest.mark.slow
-def test_variables_that_change_how_connections_send(home: NodeDirectory) -> None:
+def test_warns_about_environment_variables_that_alter_transport(home: NodeDirectory) -> None:
     assert the(looked(home, PY_YAMUX_RELEASE_ON_READ="0"), "environment").verdict == "ok"
     finding = the(looked(home, PY_YAMUX_BATCH_THRESHOLD_DIV="8"), "environment")
     assert (finding.verdict, finding.command) == ("warning", "unset PY_YAMUX_BATCH_THRESHOLD_DIV")
 
 
 @pytest.mark.slow
-def test_a_disk_without_room(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_low_disk_space(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     free = shutil.disk_usage(home.path).free
     monkeypatch.setattr(doctor_machine, "FREE_BYTES_WARN", free * 2)
     assert the(looked(home), "disk").verdict == "warning"
@@ -339,7 +343,7 @@ def test_a_disk_without_room(home: NodeDirectory, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.slow
-def test_a_port_that_another_program_has(home: NodeDirectory) -> None:
+def test_reports_listen_address_that_cannot_be_bound(home: NodeDirectory) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         listen = f"/ip4/127.0.0.1/tcp/{port}"
@@ -358,9 +362,7 @@ def test_a_port_that_another_program_has(home: NodeDirectory) -> None:
 @pytest.mark.parametrize(
     ("setting", "named"), [("metrics_listen", "`metrics_listen`"), ("page_listen", "under [page]")]
 )
-def test_another_port_without_which_the_node_does_not_start(
-    home: NodeDirectory, setting: str, named: str
-) -> None:
+def test_reports_metrics_or_web_ui_port_in_use(home: NodeDirectory, setting: str, named: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         changed = replace(read_config(home.config), **{setting: f"127.0.0.1:{server.getsockname()[1]}"})
         write_config(home.config, changed, replace=True)
@@ -372,7 +374,7 @@ def test_another_port_without_which_the_node_does_not_start(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["notify_secret_file", "openlineage_token_file"])
-def test_a_secret_without_which_the_node_does_not_start(home: NodeDirectory, setting: str) -> None:
+def test_reports_missing_secret_file(home: NodeDirectory, setting: str) -> None:
     write_config(home.config, replace(read_config(home.config), **{setting: "secret"}), replace=True)
     assert the(looked(home), "tokens").verdict == "wrong"
     (home.path / "secret").touch(0o600)
@@ -381,7 +383,7 @@ def test_a_secret_without_which_the_node_does_not_start(home: NodeDirectory, set
 
 
 @pytest.mark.slow
-def test_policies_that_name_nobody(place: Path) -> None:
+def test_warns_about_policy_observer_that_is_not_member(place: Path) -> None:
     policy = build_policy_body(observers=("nobody.example",))
     home = create_coalition(place, SOLO, policy=policy)[NORTH]
     finding = the(looked(home), "policies")
@@ -390,13 +392,13 @@ def test_policies_that_name_nobody(place: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_organization_key_in_the_home_is_warned_of(home: NodeDirectory) -> None:
+def test_warns_about_organization_key_in_node_directory(home: NodeDirectory) -> None:
     assert the(looked(home), "organization_key").verdict == "warning"
     home.get_key_path("organization").rename(home.path.parent / "organization.pem")
     assert the(looked(home), "organization_key").verdict == "ok"
 
 
-def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -> None:
+def test_warns_about_assets_in_audit_mode(home: NodeDirectory) -> None:
     write_audit_mode_file(home, AuditModePatterns((ALL_ASSETS_PATTERN,)))
     found = the(looked(home), "observation")
     assert (found.verdict, found.command) == ("warning", "comity audit-mode report")
@@ -404,7 +406,7 @@ def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -
 
 
 @pytest.mark.slow
-def test_a_closed_store_of_another_epoch_than_the_file(home: NodeDirectory) -> None:
+def test_warns_when_store_and_coalition_file_epochs_differ(home: NodeDirectory) -> None:
     store = Store(home.store)
     store.put(read_coalition_file(home.coalition).epochs, durable=True)
     store.close()
@@ -415,7 +417,7 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: NodeDirectory) -> N
 
 
 @pytest.mark.slow
-def test_a_socket_that_does_not_answer_as_a_node(home: NodeDirectory) -> None:
+def test_reports_stale_socket(home: NodeDirectory) -> None:
     listener = open_socket(home.socket)
     listener.close()
     finding = the(looked(home), "node")
@@ -438,7 +440,7 @@ def answers(**changes: Any) -> dict[str, Any]:
     return {"status": status | changes, "coalition": {"epoch_id": ""}, "waiting": []}
 
 
-def test_a_node_of_another_epoch_or_coalition(home: NodeDirectory) -> None:
+def test_reports_running_node_with_wrong_coalition_epoch_or_no_quorum(home: NodeDirectory) -> None:
     file = read_coalition_file(home.coalition)
     assert file.coalition is not None
     here = file.coalition.hex()
@@ -458,9 +460,7 @@ def test_a_node_of_another_epoch_or_coalition(home: NodeDirectory) -> None:
     assert "is not a member" in next(iter(check_quorum(told))).sentence
 
 
-def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
-    home: NodeDirectory, place: Path
-) -> None:
+def test_suggested_commands_shell_quote_directory_name(home: NodeDirectory, place: Path) -> None:
     """What mends it is run as it is printed: it does that, in that folder, and nothing else."""
     named = place / "a b; touch $(basename owned)"
     home.path.rename(named)
@@ -473,7 +473,7 @@ def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
     assert [each.name for each in place.iterdir() if "owned" in each.name] == [named.name]
 
 
-def test_members_that_decline_because_of_the_clock(home: NodeDirectory) -> None:
+def test_reports_clock_skew_and_members_that_decline_because_of_it(home: NodeDirectory) -> None:
     now = int(time.time())
     told = DoctorContext(home, ManualClock(now), {}, responses=answers(now=now))
     assert next(iter(doctor_machine.check_clock(told))).verdict == "ok"
@@ -485,7 +485,7 @@ def test_members_that_decline_because_of_the_clock(home: NodeDirectory) -> None:
 
 
 @pytest.mark.parametrize(("said", "verdict"), [(-6, "wrong"), (0, "ok"), (30, "ok"), (36, "wrong")])
-def test_a_slow_answer_is_no_wrong_clock(home: NodeDirectory, said: int, verdict: str) -> None:
+def test_slow_response_is_not_reported_as_clock_skew(home: NodeDirectory, said: int, verdict: str) -> None:
     """The node looked at its clock at some moment of the 30 seconds."""
     now = int(time.time())
     told = DoctorContext(
@@ -498,7 +498,7 @@ def test_a_slow_answer_is_no_wrong_clock(home: NodeDirectory, said: int, verdict
     assert next(iter(doctor_machine.check_clock(told))).verdict == verdict
 
 
-def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDirectory) -> None:
+def test_port_and_store_of_starting_or_busy_node_are_not_errors(home: NodeDirectory) -> None:
     """Its port is in use, and its store is half written: that is as it should be."""
     with_store(home, b"half of a page")
     told = DoctorContext(home, SystemClock(), {}, config=read_config(home.config), is_up=True)
@@ -513,7 +513,7 @@ def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDire
 
 
 @pytest.mark.slow
-async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
+async def test_checks_running_node_without_modifying_it(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         house = houses[NORTH]
         await publish_automation_credential(house, days=60)
@@ -544,7 +544,7 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_credentials_that_are_missing_and_consents_that_name_nothing(place: Path) -> None:
+async def test_warns_about_missing_credential_and_consent_for_unknown_class(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         house = houses[NORTH]
         none = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
@@ -568,7 +568,7 @@ async def test_credentials_that_are_missing_and_consents_that_name_nothing(place
         assert "helth" in said[0].sentence
 
 
-async def test_a_credential_for_a_preview_stands_for_none_of_production(place: Path) -> None:
+async def test_preview_credential_does_not_replace_production_credential(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         house = houses[NORTH]
 
@@ -590,7 +590,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
         assert missing.startswith("There is no active automation credential for production")
 
 
-async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
+async def test_reports_token_that_node_rejects(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         home = houses[NORTH].home
         home.get_token_path("reader").write_text("x" * 43 + "\n")
@@ -598,7 +598,7 @@ async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
         assert (finding.verdict, finding.command) == ("wrong", "comity cause token_wrong")
 
 
-async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None:
+async def test_second_start_creates_no_tokens_while_node_is_running(place: Path) -> None:
     """The node that runs would not know them."""
     async with run_connected_nodes(create_coalition(place, SOLO)) as houses:
         home = houses[NORTH].home
@@ -611,7 +611,7 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
         assert contents(home.path) == before
 
 
-def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeypatch) -> None:
+def test_warns_about_unpublished_policy_edit(place, monkeypatch) -> None:
     monkeypatch.chdir(place)
     home = NodeDirectory(place / "node")
     run_comity("init", NORTH, "--home", home.path, "--listen", "127.0.0.1:0")
@@ -623,12 +623,12 @@ def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeyp
     assert "\nrequire_published_rules = true" in home.config.read_text()
 
 
-def test_a_damaged_ballot_key_is_named(home: NodeDirectory) -> None:
+def test_reports_corrupt_ballot_key(home: NodeDirectory) -> None:
     home.get_key_path("ballot-1").touch(0o600)
     assert the(looked(home), "keys").command.startswith(f"mv {home.get_key_path('ballot-1')} ")
 
 
-def test_folders_that_cannot_be_read_are_quoted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_directory_paths_are_shell_quoted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     examined = DoctorContext(NodeDirectory(place / "a b"), SystemClock(), {})
     findings = doctor_machine.check_disk_space(examined)
     examined.home.path.mkdir()

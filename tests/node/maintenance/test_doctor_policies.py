@@ -18,7 +18,7 @@ from in_process_nodes import create_coalition
 from memory_coalition import NORTH, SOUTH
 
 
-def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outdated_assets_are_reported_with_fix(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = DecisionTrialResponse(
         0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")]
     )

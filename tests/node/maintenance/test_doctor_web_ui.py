@@ -32,7 +32,7 @@ def finding(place: Path, **settings: str) -> tuple[str, str]:
     return found.verdict, found.sentence
 
 
-def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
+def test_disabled_or_local_web_ui_needs_no_proxy(place: Path) -> None:
     assert finding(place) == ("ok", "The web UI is disabled, because `listen` is not set under [page].")
     assert finding(place, page_listen="127.0.0.1:8410")[0] == "ok"
 
@@ -47,7 +47,7 @@ def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
         (200, ["hello"], "the response (HTTP 200) did not come from this node's web UI"),
     ],
 )
-def test_what_answers_at_the_address_is_told(place: Path, status: int, body: object, said: str) -> None:
+def test_reports_response_from_web_ui_address(place: Path, status: int, body: object, said: str) -> None:
     class Answers(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             # As browsers ask: a proxy that does not pass the host name on is noticed by the origin.
@@ -74,7 +74,7 @@ def test_what_answers_at_the_address_is_told(place: Path, status: int, body: obj
             assert "doesn't trust the TLS certificate" in finding(place, **settings)[1]
 
 
-def test_nobody_at_the_address_is_told(place: Path) -> None:
+def test_reports_unreachable_web_ui_address(place: Path) -> None:
     with run_proxy({}) as way, use_proxy_environment(way.url):
         said = finding(place, page_listen="127.0.0.1:8410", page_address=f"https://{HOST}")
         assert said[1].startswith(f"https://{HOST}: no response: the proxy returned 502")

@@ -50,7 +50,7 @@ def looked(home: NodeDirectory) -> dict[str, DoctorFinding]:
     return {finding.about: finding for finding in check_workers(examined)}
 
 
-def test_what_ends_or_does_not_fit_is_named(home: NodeDirectory) -> None:
+def test_reports_expiring_tokens_and_certificate_and_unusable_port(home: NodeDirectory) -> None:
     assert looked(home)[""].verdict == "ok"
     now = int(time.time())
     issue_worker_token(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
@@ -70,7 +70,7 @@ def test_what_ends_or_does_not_fit_is_named(home: NodeDirectory) -> None:
     assert looked(home)["port"].verdict == "wrong"
 
 
-def test_a_certificate_of_the_organization_is_checked(home: NodeDirectory) -> None:
+def test_validates_organization_supplied_certificate(home: NodeDirectory) -> None:
     certificate, key = ensure_server_certificate_files(home, read_config(home.config), int(time.time()))
     own = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
     with pytest.raises(ConfigError, match="must be set together"):
@@ -97,7 +97,7 @@ def dagster() -> Iterator[int]:
 
 
 @pytest.mark.skipif(not (PROC_DIRECTORY / "self").exists(), reason="it needs /proc")
-def test_dagster_as_the_nodes_user_is_a_warning(
+def test_warns_when_dagster_runs_as_node_user(
     home: NodeDirectory, dagster: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.maintenance.doctor_workers.PIDS_SHOWN_MAX", 1_000)
@@ -107,7 +107,7 @@ def test_dagster_as_the_nodes_user_is_a_warning(
     assert os.getuid() == home.path.stat().st_uid
 
 
-def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: NodeDirectory) -> None:
+def test_worker_issue_warns_when_node_is_not_listening(home: NodeDirectory) -> None:
     said = run_comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
     names = [line.split("=")[0] for line in said.splitlines()]
     assert names[1:-1] == ["COMITY_NODE", "COMITY_TOKEN", "COMITY_CA"]
@@ -121,7 +121,7 @@ def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: NodeDirect
         )
 
 
-def test_a_token_with_invalid_utf8_is_damaged(home: NodeDirectory) -> None:
+def test_token_file_with_invalid_utf8_raises_config_error(home: NodeDirectory) -> None:
     issue_worker_token(home, "etl", (), "production", 1, 2)
     home.get_worker_token_path("etl").write_bytes(b'{"name": "\xff"}')
     with pytest.raises(ConfigError, match="Delete it"):

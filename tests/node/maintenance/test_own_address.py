@@ -38,22 +38,22 @@ def kept(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
         (["none"], ""),
     ],
 )
-def test_a_node_listens_where_its_address_needs_it(given: list[str], listen: str) -> None:
+def test_listen_address_is_derived_from_public_address(given: list[str], listen: str) -> None:
     assert derive_listen_address(given) == listen
 
 
-def test_init_keeps_the_address(home: NodeDirectory) -> None:
+def test_init_saves_address_to_card_and_config(home: NodeDirectory) -> None:
     run_comity("init", NORTH, "--home", home.path, "--address", "node.example:4001")
     assert kept(home) == ("/ip4/0.0.0.0/tcp/4001", ("/dns/node.example/tcp/4001",))
 
 
-def test_a_node_that_only_dials_out_has_no_port(home: NodeDirectory) -> None:
+def test_outbound_only_node_opens_no_port(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, "--address", "none", home.path)
     assert kept(home) == ("", ())
     assert "opens no port" in run_comity("node", "doctor", "--home", home.path, status=1).output
 
 
-def test_a_new_address_keeps_the_comments(home: NodeDirectory) -> None:
+def test_changing_address_preserves_comments(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, home.path)
     old = '"/ip4/127.0.0.1/tcp/4001"'
     home.config.write_text(home.config.read_text().replace(old, f"{old} # ticket 7"))
@@ -66,7 +66,7 @@ def test_a_new_address_keeps_the_comments(home: NodeDirectory) -> None:
     assert kept(home) == ("", ())
 
 
-def test_a_mistake_changes_nothing(home: NodeDirectory) -> None:
+def test_invalid_address_options_leave_settings_unchanged(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, home.path)
     before = kept(home)
     with socket.create_server(("127.0.0.1", 0)) as taken:

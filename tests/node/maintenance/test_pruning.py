@@ -84,7 +84,7 @@ def past(tmp_path: Path) -> Past:
     return Past(tmp_path / "store.sqlite3")
 
 
-def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
+def test_pruning_preserves_history_of_uses_and_copies(past: Past) -> None:
     north, source, versions = past.world[NORTH], past.fresh[0], list[SignedRecord]()
     for generation in range(1, VERSIONS + 1):
         before = versions[-1].id if versions else None
@@ -125,7 +125,7 @@ def kinds(past: Past) -> dict[str, int]:
         }
 
 
-def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> None:
+def test_pruning_keeps_proofs_of_current_versions_and_removes_the_rest(past: Past) -> None:
     size = past.file.stat().st_size
     planned = past.prune()
     gone = VERSIONS - 2
@@ -155,11 +155,11 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
     assert past.plan().records == 0
 
 
-def test_what_newer_records_rest_on_stays(past: Past) -> None:
+def test_pruning_keeps_records_that_newer_records_depend_on(past: Past) -> None:
     assert past.plan(START).records == 0
 
 
-def test_numbers_go_on_after_the_last_one(past: Past) -> None:
+def test_pruning_preserves_log_sequence_numbers(past: Past) -> None:
     with closing(Store(past.file)) as store:
         size = store.get_own_log_size(past.world.genesis.id, "execution")
     past.prune()
@@ -168,7 +168,7 @@ def test_numbers_go_on_after_the_last_one(past: Past) -> None:
 
 
 @pytest.mark.parametrize("removed", [1, 7])
-def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int) -> None:
+def test_interrupted_prune_is_completed_by_next_prune(past: Past, removed: int) -> None:
     with open_store(past.file) as store:
         planned = plan_pruning(store, ALL)
         store.remove(planned.rows[:removed])
@@ -180,7 +180,7 @@ def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int
 
 
 @pytest.mark.quick
-def test_the_command_says_first_what_it_removes(place: Path) -> None:
+def test_prune_command_only_previews_without_yes(place: Path) -> None:
     home = create_coalition(place, (NORTH, SOUTH))[NORTH].path
     words = ("node", "prune", "--older-than", 365, "--home", home)
     assert "doesn't exist yet" in run_comity(*words, status=2).errors

@@ -107,7 +107,7 @@ def key_of(letter: bytes) -> PublicKey:
 
 
 @pytest.mark.slow
-def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody(north, homes) -> None:
+def test_records_of_stolen_organization_key_are_reissued_only_on_request(north, homes) -> None:
     """Nothing in a record shows who had the key: whoever renews names what was meant."""
     genuine = credential(north, "agent/a1", key_of(b"a"))
     thiefs = credential(north, "agent/a2", key_of(b"t"), f"{NORTH}/**")
@@ -121,7 +121,7 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
     assert [each["record"] for each in done["void"]] == [thiefs.id.hex()]
 
 
-def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(north, homes) -> None:
+def test_node_certified_with_stolen_key_is_dropped_after_renewal(north, homes) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
     hand, card = create_signing_context(north), read_card(north.card)
     thief = hand.load_organization_identity(None, hand.read_coalition_id())
@@ -152,9 +152,7 @@ def finding(home: NodeDirectory, check: str) -> Any:
 
 
 @pytest.mark.slow
-async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it_and_restart(
-    north, homes
-) -> None:
+async def test_node_certified_by_retired_key_is_told_to_renew_and_restart(north, homes) -> None:
     """Its node hears of the epoch from the others, so nobody types `coalition join` in its home."""
     async with run_connected_nodes(homes) as houses:
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
@@ -176,7 +174,7 @@ async def own_problem(house: InProcessNode) -> str:
     return next(str(member["problem"]) for member in said["members"] if member["self"])
 
 
-def test_signing_the_coalition_file_certifies_a_node_anew_if_its_key_was_dropped(
+def test_coalition_sign_recertifies_node_after_organization_key_change(
     homes: dict[str, NodeDirectory],
 ) -> None:
     north, key = homes[NORTH], rekeyed(homes)
@@ -186,9 +184,7 @@ def test_signing_the_coalition_file_certifies_a_node_anew_if_its_key_was_dropped
     assert finding(north, "certificate")["verdict"] == "ok"
 
 
-def test_a_renewal_brings_the_card_up_to_date_after_the_node_took_another_organization_key(
-    north, homes
-) -> None:
+def test_renewal_updates_stale_card_after_organization_key_change(north, homes) -> None:
     """As in a home whose card came from a backup."""
     before = read_card(north.card)
     key = rekeyed(homes)
@@ -200,7 +196,7 @@ def test_a_renewal_brings_the_card_up_to_date_after_the_node_took_another_organi
     assert finding(north, "membership")["verdict"] == "ok"
 
 
-def test_signing_a_credential_again_leaves_a_certified_node_its_key(north, homes) -> None:
+def test_reissuing_credential_keeps_key_of_certified_node(north, homes) -> None:
     held = credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     assert renewed(north, key)["new_key"]
@@ -212,7 +208,7 @@ def test_signing_a_credential_again_leaves_a_certified_node_its_key(north, homes
 
 
 @pytest.mark.slow
-def test_what_was_signed_again_is_so_once(north, homes) -> None:
+def test_credential_is_reissued_only_once(north, homes) -> None:
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     for times in (1, 0):
@@ -223,7 +219,7 @@ def test_what_was_signed_again_is_so_once(north, homes) -> None:
 
 
 @pytest.mark.slow
-def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(north, homes) -> None:
+def test_reissued_node_credential_uses_newest_node_key(north, homes) -> None:
     held = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     key = rekeyed(homes)
     renewed(north, key)
@@ -232,7 +228,7 @@ def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(north, home
     assert decode_credential_body(again).key == load_public_key(north.keys / "node.pub.json")
 
 
-def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(north) -> None:
+def test_node_keeps_credential_when_renewed_twice_before_starting(north) -> None:
     credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     renewed(north, north.key("organization"))
     (again,) = renewed(north, north.key("organization"))["again"]
@@ -243,7 +239,7 @@ def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(north)
     assert decode_credential_body(found[again["record"]]).key == load_public_key(north.keys / "node.pub.json")
 
 
-def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(north) -> None:
+def test_key_left_by_interrupted_renewal_is_used_without_public_key_file(north) -> None:
     left = create_key(north.key("node.next")).public_key
     (north.keys / "node.next.pub.json").unlink()
     renewed(north, north.key("organization"))
@@ -251,7 +247,7 @@ def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(n
     assert not list(north.keys.glob("*next*"))
 
 
-def test_a_forged_record_in_the_store_is_not_signed(north) -> None:
+def test_forged_record_in_store_is_not_reissued(north) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
     genuine = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
@@ -263,7 +259,7 @@ def test_a_forged_record_in_the_store_is_not_signed(north) -> None:
     assert decode_credential_body(record).previous == genuine.id
 
 
-def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> None:
+def test_replacing_key_revokes_its_credentials_under_all_subject_names(north) -> None:
     """An agent's key under a second name would work on for whoever stole it."""
     both = [credential(north, name, key_of(b"a")) for name in ("agent/a1", "operator/7f3a")]
     credential(north, "agent/a2", key_of(b"b"))
@@ -272,7 +268,7 @@ def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> Non
 
 
 @pytest.mark.slow
-def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(north, homes) -> None:
+def test_replacement_key_inherits_no_credential_of_retired_organization_key(north, homes) -> None:
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     with pytest.raises(ConfigError, match="No active credential"):
@@ -280,7 +276,7 @@ def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(n
 
 
 @pytest.mark.slow
-def test_a_key_that_a_draft_names_for_ballots_is_kept_however_often_it_is_renewed_meanwhile() -> None:
+def test_ballot_key_in_draft_survives_repeated_renewals() -> None:
     with create_short_temp_dir() as place:
         homes = create_coalition(place, FOUR_MEMBERS)
         north, file = homes[NORTH], place / "ballots.toml"

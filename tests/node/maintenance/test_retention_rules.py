@@ -158,7 +158,7 @@ def used() -> Iterator[Used]:
         yield Used(north.home, before, after, (holders, left))
 
 
-def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) -> None:
+def test_every_table_and_file_has_exactly_one_retention_rule(used: Used, place: Path) -> None:
     assert {table for _, table, _ in iter_node_tables(used.home)} == TABLES.keys()
     folders = (
         "further",
@@ -193,7 +193,7 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
     assert find_items_without_retention_rule(home) == ["answers in agents.sqlite3", "keys/notes.json"]
 
 
-def test_a_withdrawal_erases_every_value_of_the_person(used: Used) -> None:
+def test_withdrawal_erases_all_of_the_persons_data(used: Used) -> None:
     holders, left = used.holders
     assert ({name.partition("/")[0].partition(".")[0] for name in holders}, left) == (
         {"store", "extracts"},
@@ -208,7 +208,7 @@ def test_a_withdrawal_erases_every_value_of_the_person(used: Used) -> None:
     assert tables - running == {name for name, table in TABLES.items() if table.withdrawal != "stays"}
 
 
-def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
+def test_backup_and_restore_follow_retention_rules(used: Used, place: Path) -> None:
     home, file, restored = used.copy(place), place / "backup", place / "restored"
     command_line.run_comity("node", "backup", file, "--home", home)
     before = Contents.of(home)
@@ -234,7 +234,7 @@ def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
         assert store.copied_at
 
 
-def test_a_pruning(used: Used, place: Path) -> None:
+def test_pruning_follows_retention_rules(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
     for coalition in NodeDirectory(home).list_coalitions():
@@ -244,7 +244,7 @@ def test_a_pruning(used: Used, place: Path) -> None:
     assert {"records", "subjects", "once", "outputs", "intents"} < changed
 
 
-def test_a_new_key(used: Used, place: Path) -> None:
+def test_key_renewal_follows_retention_rules(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
     command_line.run_comity("key", "renew", "--home", home)
@@ -254,7 +254,7 @@ def test_a_new_key(used: Used, place: Path) -> None:
     assert {"keys/node.pem", "card.toml", "coalition.toml"} < changed
 
 
-def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path) -> None:
+def test_backup_fails_if_coalition_file_is_missing(used: Used, place: Path) -> None:
     home = used.copy(place)
     NodeDirectory(home).list_coalitions()[1].coalition.unlink()
     refused = command_line.run_comity("node", "backup", place / "backup", "--home", home, status=2)
@@ -264,7 +264,7 @@ def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path
     )
 
 
-def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, place: Path) -> None:
+def test_corrupt_coalition_file_does_not_overwrite_earlier_backup(used, place: Path) -> None:
     home, earlier = used.copy(place), place / "backup"
     earlier.write_text("sound")
     NodeDirectory(home).coalition.write_text("[")
@@ -274,7 +274,7 @@ def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, pl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dialect", parametrize_engines("duckdb", "postgresql"))
-def test_a_restore_with_tables_in_an_engine(dialect: str) -> None:
+def test_database_tables_written_after_backup_are_unreadable_after_restore(dialect: str) -> None:
     """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""
     engine = create_warehouse(dialect)
     with run_study_harness() as here:

@@ -40,13 +40,13 @@ def every_page() -> list[CatalogEntry]:
     return [page for listed in load_catalog().values() for page in listed]
 
 
-def test_the_docs_are_made_from_the_texts() -> None:
+def test_generated_code_specification_is_up_to_date() -> None:
     """`scripts/docs --write` writes them. tests/test_spec.py compares the tables with the codes in the code."""
     assert SPEC.read_text(encoding="utf-8") == specification()
     assert set(TITLES) == set(FAMILIES)
 
 
-def test_a_changed_table_is_found() -> None:
+def test_regeneration_restores_edited_table_rows() -> None:
     written = SPEC.read_text(encoding="utf-8")
     row = next(line for line in written.splitlines() if line.startswith("| `busy` |"))
     assert regenerate_spec_tables(written.replace(row + "\n", "")) == written
@@ -54,7 +54,7 @@ def test_a_changed_table_is_found() -> None:
     assert regenerate_spec_tables(written.replace("# Codes", "# Other codes")) != written
 
 
-def test_every_code_has_an_anchor_and_rules_name_the_others() -> None:
+def test_every_code_has_anchor_and_spec_prose_mentions_untabulated_codes() -> None:
     """Messages and pages of earlier releases link to the anchors."""
     met = [code for codes in COMMON_CODES.values() for code in codes]
     written = causes.page()
@@ -63,20 +63,20 @@ def test_every_code_has_an_anchor_and_rules_name_the_others() -> None:
     assert [code for code in CODES_OUTSIDE_TABLES - {"input"} if f"`{code}" not in prose] == []
 
 
-def test_no_code_is_explained_twice_in_a_family() -> None:
+def test_codes_are_unique_within_each_family() -> None:
     counted = Counter((page.code, page.family) for page in every_page())
     assert [each for each, count in counted.items() if count > 1] == []
     written = json.loads(Path(cause_pages.__file__).with_name("causes.json").read_text(encoding="utf-8"))
     assert len(written) == len(counted)
 
 
-def test_only_causes_change_an_outcome() -> None:
+def test_only_causes_affect_outcome() -> None:
     assert {page.family for page in every_page() if page.effect} == {"cause"}
     assert [page.code for page in every_page() if page.family == "cause" and not page.effect] == []
     assert [page.code for page in every_page() if page.effect == "explains"] == ["approval_not_counted"]
 
 
-def test_an_example_fills_its_sentence() -> None:
+def test_examples_fill_all_message_placeholders() -> None:
     for page in every_page():
         lines = format_example_lines(page)
         assert bool(lines) == (page.family in ("cause", "need"))
@@ -90,14 +90,14 @@ def test_an_example_fills_its_sentence() -> None:
     )
 
 
-def test_what_is_related_is_a_code_and_another_one() -> None:
+def test_related_codes_exist_and_are_not_self_references() -> None:
     assert {
         (page.code, other) for page in every_page() for other in page.related if other not in load_catalog()
     } == set()
     assert [page.code for page in every_page() if page.code in page.related] == []
 
 
-def test_texts_are_short_and_whole_sentences() -> None:
+def test_explanations_follow_length_and_punctuation_rules() -> None:
     for page in every_page():
         assert len(page.meaning) >= 20, page.code
         assert page.meaning.endswith("."), page.code
@@ -108,7 +108,7 @@ def test_texts_are_short_and_whole_sentences() -> None:
         assert len(page.commands) <= 3, page.code
 
 
-def test_texts_are_in_plain_words() -> None:
+def test_explanations_avoid_internal_terms() -> None:
     """The texts use internal terms only as identifiers in backticks."""
     for page in every_page():
         assert not DIALECT.search(f"{page.meaning} {page.how}"), page.code
@@ -119,7 +119,7 @@ def test_texts_are_in_plain_words() -> None:
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("line", sorted({command for page in every_page() for command in page.commands}))
-def test_every_command_is_one_that_comity_takes(line: str) -> None:
+def test_every_suggested_command_is_valid(line: str) -> None:
     assert find_usage_error(line) == ""
 
 
@@ -134,12 +134,12 @@ def test_every_command_is_one_that_comity_takes(line: str) -> None:
         "comty node status",
     ],
 )
-def test_a_command_that_comity_does_not_take_is_found(line: str) -> None:
+def test_command_checker_detects_invalid_command(line: str) -> None:
     assert find_usage_error(line)
 
 
 @pytest.mark.slow
-def test_commands_within_sentences_exist() -> None:
+def test_commands_mentioned_in_explanations_exist() -> None:
     sentences = [f"{page.meaning} {page.how}" for page in every_page()]
     named = {each for text in sentences for each in re.findall(r"`(comity [a-z -]+)`", text)}
     root: Any = typer.main.get_command(app)
@@ -153,7 +153,7 @@ def test_commands_within_sentences_exist() -> None:
 # The command
 
 
-def test_a_code_is_explained_without_a_node() -> None:
+def test_cause_command_works_without_node() -> None:
     shown = run_comity("cause", "owner_silent")
     assert "has not voted" in shown.output
     assert "comity node status" in shown.output
@@ -162,7 +162,7 @@ def test_a_code_is_explained_without_a_node() -> None:
     assert [each["family"] for each in told["families"]] == ["cause", "node"]
 
 
-def test_an_unknown_code_names_the_nearest() -> None:
+def test_unknown_code_suggests_closest_match() -> None:
     shown = run_comity("cause", "owner_silant", status=1)
     assert "owner_silent" in shown.errors
     assert suggest_similar_codes("silent")[0] == "owner_silent"
@@ -170,7 +170,7 @@ def test_an_unknown_code_names_the_nearest() -> None:
     assert wrong["error"]["code"] == "not_found"
 
 
-def test_all_codes_are_listed() -> None:
+def test_cause_command_lists_all_codes() -> None:
     listed = run_comity("cause", "--json").json
     assert {each["code"] for each in listed} == set(load_catalog())
     assert "owner_silent" in run_comity("cause").output

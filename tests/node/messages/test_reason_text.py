@@ -48,7 +48,7 @@ def fields(sentence: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_every_finding_has_a_sentence_with_its_parameters() -> None:
+def test_every_finding_has_message_template_matching_its_parameters() -> None:
     found = list(findings())
     assert len(found) > 40
     for code, _, given in found:
@@ -59,7 +59,7 @@ def test_every_finding_has_a_sentence_with_its_parameters() -> None:
 
 
 @pytest.mark.slow
-def test_causes_defer_where_the_judgement_defers() -> None:
+def test_causes_documented_as_deferring_match_evaluation() -> None:
     deferring = {code for code, called, _ in findings() if called == "defer"}
     assert deferring
     said = {page.code for listed in load_catalog().values() for page in listed if page.effect == "defers"}
@@ -76,7 +76,7 @@ def test_causes_defer_where_the_judgement_defers() -> None:
     assert deferring <= said
 
 
-def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
+def test_unenforceable_rule_uses_builtin_message_instead_of_custom_text() -> None:
     sentences = {"small": "Small groups are left out."}
     said = [
         convert_cause_to_reason(Cause(code=code, rule="small"), sentences)
@@ -88,7 +88,7 @@ def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
     ]
 
 
-def test_a_sentence_is_filled_or_left_out() -> None:
+def test_message_is_empty_for_missing_parameter_or_unknown_code() -> None:
     assert (
         format_cause("not_a_member", {"member": "a.example"})
         == "a.example is not a member of the coalition in the current epoch"
@@ -97,7 +97,7 @@ def test_a_sentence_is_filled_or_left_out() -> None:
     assert format_cause("of_some_policy", {"x": 1}) == ""
 
 
-def test_a_sentence_names_the_version_and_the_check_that_it_is_about() -> None:
+def test_message_identifies_version_and_check() -> None:
     said: dict[str, int | str] = {
         "member": "a.example",
         "asset": "a.example/x",
@@ -113,7 +113,7 @@ def test_a_sentence_names_the_version_and_the_check_that_it_is_about() -> None:
     assert format_cause("not_permitted", {"asset": "a.example/x"}) == "the permit does not cover a.example/x"
 
 
-def test_shown_commands_are_filled_in_and_quoted_or_left_out() -> None:
+def test_suggested_commands_are_filled_and_quoted_or_omitted() -> None:
     shown = ["comity lineage show ASSET", "comity why ASSET@PARTITION", "comity intent show INTENT"]
     about = {"asset": "a.example/x", "partition": "two words"}
     assert fill_command_placeholders(shown, about) == [
@@ -130,12 +130,12 @@ def test_shown_commands_are_filled_in_and_quoted_or_left_out() -> None:
     ]
 
 
-def test_a_parameter_is_never_read_as_a_format() -> None:
+def test_parameter_is_never_interpreted_as_format_string() -> None:
     said = format_need("approval", {"class": "{id.__class__}"})
     assert said == "approval from someone with the {id.__class__} authority class"
 
 
-def test_every_need_that_somebody_can_meet_says_how() -> None:
+def test_every_actionable_need_has_remedy() -> None:
     needs = [page for listed in load_catalog().values() for page in listed if page.family == "need"]
     assert [page.code for page in needs if not page.deed] == ["input"]
     # What begins like a command is shown as one.
@@ -144,7 +144,7 @@ def test_every_need_that_somebody_can_meet_says_how() -> None:
     assert deed == f"comity approve {'ab' * 32} --key KEY --credential CREDENTIAL"
 
 
-def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() -> None:
+def test_withheld_column_is_listed_even_if_substring_of_message() -> None:
     columns = {"columns": "name,F_x00E4_lle"}
     cause = CodedReason(
         "names_stay", {"columns": "name"}, "names-stay", "Names and contacts are only for care."
@@ -164,7 +164,7 @@ def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() 
     )
 
 
-def test_terms_are_spelled_with_their_rule() -> None:
+def test_formatted_reason_includes_its_rule() -> None:
     assert (
         describe_reason(CodedReason("small_group", {"rows": 5}, "r1"))
         == "small_group (rows 5), from the rule r1"
@@ -174,7 +174,7 @@ def test_terms_are_spelled_with_their_rule() -> None:
     assert describe_reason(CodedReason("x")) == "x"
 
 
-def test_what_a_voter_writes_stays_one_word_of_a_command() -> None:
+def test_voter_supplied_parameters_are_shell_quoted_in_commands() -> None:
     """Whoever votes chooses the parameters of a need, and people copy what they are shown."""
     need = CodedReason("transition", {"member": "comity node doctor; reboot #", "type": "$(reboot)\x1b[2K"})
     deed = format_remedy(need, "")
@@ -182,6 +182,6 @@ def test_what_a_voter_writes_stays_one_word_of_a_command() -> None:
     assert r"'$(reboot)\x1b[2K'" in deed
 
 
-def test_an_obligation_names_a_column_as_the_table_does() -> None:
+def test_obligation_message_shows_unescaped_column_name() -> None:
     said = format_obligation("min_count", {"column": "F_x00E4_lle", "least": 5})
     assert said == "filter out rows where Fälle is below 5 or null"

@@ -58,7 +58,7 @@ ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 
 
 @pytest.mark.parametrize("span", [*IGNORABLE, *BLANK])
-def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
+def test_invisible_characters_are_escaped(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""
     for character in points(span):
         assert not is_visible(character)
@@ -71,7 +71,7 @@ def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
             assert json.loads(line) == {"name": character}
 
 
-def test_letters_of_the_same_scripts_are_seen() -> None:
+def test_visible_letters_of_same_scripts_are_not_escaped() -> None:
     for character in points(
         "AC00-D7A3", "1100-115E", "1161-11FF", "1780-17B3", "1820-1878", "2801-28FF", "3131-3163"
     ):
@@ -80,7 +80,7 @@ def test_letters_of_the_same_scripts_are_seen() -> None:
 
 @pytest.mark.slow
 @given(ANY)
-def test_nothing_that_cannot_be_seen_is_left(text: str) -> None:
+def test_escaped_text_contains_no_invisible_characters(text: str) -> None:
     shown = escape_invisible(text)
     assert shown.isprintable()
     assert not set(shown) & set(UNSEEN)
@@ -92,13 +92,13 @@ def test_nothing_that_cannot_be_seen_is_left(text: str) -> None:
 
 @pytest.mark.slow
 @given(st.text(SEEN))
-def test_what_can_be_seen_stays(text: str) -> None:
+def test_visible_text_is_unchanged(text: str) -> None:
     assert escape_invisible(text) == text
 
 
 @pytest.mark.slow
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]))))
-def test_json_says_the_same_and_hides_nothing(texts: list[str]) -> None:
+def test_json_output_is_printable_and_round_trips(texts: list[str]) -> None:
     line = format_safe_json(texts)
     assert line.isprintable()
     assert json.loads(line) == texts
@@ -106,13 +106,13 @@ def test_json_says_the_same_and_hides_nothing(texts: list[str]) -> None:
     assert all(each.isprintable() for each in format_safe_json(texts, indent=2).split("\n"))
 
 
-def test_a_free_text_ends_where_it_seems_to_end() -> None:
+def test_free_text_is_quoted_when_ambiguous() -> None:
     assert quote_if_needed("2026-01-01") == "2026-01-01"
     assert quote_if_needed('a", b') == '"a\\", b"'
     assert quote_if_needed("") == '""'
 
 
-def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_untrusted_text_cannot_forge_output_line(capsys: pytest.CaptureFixture[str]) -> None:
     out = Console()
     out.print(f"partition {EVIL}")
     print_table(out, ("A", "B"), [(EVIL, f"x{EVIL}")], "none")
@@ -129,17 +129,17 @@ def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> N
     assert r"\x1b[2K" in said.out
 
 
-def test_sentences_hold_no_parameter_that_cannot_be_seen() -> None:
+def test_message_parameters_are_escaped() -> None:
     assert format_cause("not_a_member", {"member": EVIL}).isprintable()
     assert ":smile:" in describe_reason(CodedReason("x", {"a": ":smile:"}))
 
 
-def test_text_is_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_does_not_interpret_markup(capsys: pytest.CaptureFixture[str]) -> None:
     Console().print("[red]a[/red] :smile:")
     assert capsys.readouterr().out == "[red]a[/red] :smile:\n"
 
 
-def test_a_terminal_of_another_encoding_gets_escapes() -> None:
+def test_unencodable_characters_are_escaped_on_non_utf8_terminal() -> None:
     name = "Fälle 患者数 \U0001f600"
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, "latin-1")
@@ -150,7 +150,7 @@ def test_a_terminal_of_another_encoding_gets_escapes() -> None:
     assert json.loads(written.getvalue().decode("latin-1")) == name
 
 
-def test_lines_of_a_log_stay_lines_in_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_excerpt_in_error_keeps_line_breaks(capsys: pytest.CaptureFixture[str]) -> None:
     """`comity dev` shows the end of a log, or a traceback."""
     with pytest.raises(typer.Exit):
         exit_with_error(

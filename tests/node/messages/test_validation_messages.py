@@ -55,13 +55,13 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         (Form, {"day": 1}, "unknown field day"),
     ],
 )
-def test_people_read_which_part_does_not_fit_and_why(form: Any, value: Any, said: str) -> None:
+def test_message_names_invalid_field_and_reason(form: Any, value: Any, said: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(json.dumps(value), type=form)
     assert describe_validation_error(caught.value, value) == said
 
 
-def test_the_form_of_a_record_is_no_word_for_people() -> None:
+def test_record_decode_error_is_rephrased_without_json_path() -> None:
     data = encode(msgspec.structs.replace(Content(b"\0" * 32, 1, "text/csv"), columns=("", "a")))
     with pytest.raises(DecodeError, match=r"\$\.columns\[0\]") as caught:
         decode(data, Content, 1_000)
@@ -69,7 +69,7 @@ def test_the_form_of_a_record_is_no_word_for_people() -> None:
     assert describe_validation_error(ValueError("it is too late")) == "it is too late"
 
 
-async def test_a_request_is_refused_in_these_words() -> None:
+async def test_invalid_request_gets_plain_language_error() -> None:
     async def body() -> bytes:
         return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
 
@@ -80,7 +80,7 @@ async def test_a_request_is_refused_in_these_words() -> None:
         await operations._parse_json_body(request, StepRequest)
 
 
-def test_an_intent_is_refused_in_these_words() -> None:
+def test_invalid_intent_gets_plain_language_error() -> None:
     world = MemoryCoalition((NORTH,))
     core, credential = create_standalone_core(world, NORTH), world[NORTH].credentials["automation/main"][1].id
     form = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
@@ -90,7 +90,7 @@ def test_an_intent_is_refused_in_these_words() -> None:
         build_draft_evaluation_context(core, draft_intent(core, form, StepDefaults("care", credential)))
 
 
-def test_a_credential_is_refused_in_these_words() -> None:
+def test_invalid_credential_gets_plain_language_error() -> None:
     wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
     with pytest.raises(ConfigError, match="entry 1 of classes: contains invalid characters"):
         _build_credential_body(NORTH, wish, ["**"], derive_test_key("a").public_key, None)

@@ -51,11 +51,11 @@ from study_coalitions import (
         ("/srv/comity audit, comity audit_log", ""),
     ],
 )
-def test_commands_in_a_text_get_the_coalition(text: str, completed: str) -> None:
+def test_coalition_option_is_inserted_into_suggested_commands(text: str, completed: str) -> None:
     assert add_coalition_option(text, "a b") == (completed or text)
 
 
-def test_the_listed_commands_have_the_options() -> None:
+def test_listed_commands_accept_home_and_coalition_options() -> None:
     for name in COMMANDS_NEEDING_COALITION | READ_ONLY_COMMANDS | COMMANDS_NEEDING_HOME:
         command = get_root_command()
         for word in name.split():
@@ -64,7 +64,7 @@ def test_the_listed_commands_have_the_options() -> None:
 
 
 @pytest.mark.slow
-def test_printed_commands_work_in_a_home_with_several_coalitions(here: StudyHarness) -> None:
+def test_suggested_commands_work_on_node_with_multiple_coalitions(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], HOME_POLICY)
     here.create_coalition("study", [north], STUDY_POLICY)
@@ -105,7 +105,7 @@ def says_everywhere(member: StudyMember, words: str) -> None:
 
 
 @pytest.mark.slow
-def test_members_that_cannot_meet_are_named(here: StudyHarness) -> None:
+def test_reports_members_that_cannot_reach_each_other(here: StudyHarness) -> None:
     north, south, institute = three(here)
     here.start(north)
     says_everywhere(north, f"{INSTITUTE}, {NORTH}, and {SOUTH} can't reach each other")
@@ -117,7 +117,7 @@ def test_members_that_cannot_meet_are_named(here: StudyHarness) -> None:
 
 
 @pytest.mark.slow
-def test_connected_members_that_cannot_vote_are_no_quorum(
+def test_connected_members_that_cannot_vote_do_not_form_quorum(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both partners have an address, so only their answers show that they do not meet."""
@@ -141,7 +141,7 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
 
 
 @pytest.mark.slow
-def test_a_signature_that_never_left_can_be_taken_back(here: StudyHarness) -> None:
+def test_signature_can_be_undone_until_it_is_sent(here: StudyHarness) -> None:
     north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     here.create_coalition("study", members, STUDY_POLICY)
     first, second = here.place / "first.toml", here.place / "second.toml"
@@ -170,7 +170,9 @@ def test_a_signature_that_never_left_can_be_taken_back(here: StudyHarness) -> No
 
 
 @pytest.mark.slow
-def test_two_organizations_get_two_addresses_and_admitting_warns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_picks_distinct_addresses_and_admit_warns_about_own_coalition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with create_short_temp_dir() as place:
         monkeypatch.chdir(place)
         for name in (NORTH, SOUTH):
@@ -186,7 +188,7 @@ def test_two_organizations_get_two_addresses_and_admitting_warns(monkeypatch: py
         )
 
 
-def test_commands_that_read_find_the_local_node_of_this_project_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_commands_find_only_current_project_local_node(monkeypatch: pytest.MonkeyPatch) -> None:
     with create_short_temp_dir() as place:
         monkeypatch.setenv("HOME", str(place))
         monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))

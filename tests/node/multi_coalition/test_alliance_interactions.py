@@ -39,7 +39,7 @@ def after_hours(monkeypatch):
     )
 
 
-def test_a_pruned_carrier_renews_in_time_and_its_voucher_ends_without_a_quorum(after_hours, here):
+def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours, here):
     north, alliance, _ = set_up_carried_asset(here)
     institute, clinic = alliance.institute, north.members[1]
     for _ in range(3):
@@ -57,7 +57,7 @@ def test_a_pruned_carrier_renews_in_time_and_its_voucher_ends_without_a_quorum(a
 
 
 @pytest.mark.parametrize("source", ["secret_pool", "north1.example/secret_released"])
-def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_backup(here, source):
+def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, source):
     north, alliance, _ = set_up_carried_asset(here)
     institute, file = alliance.institute, back_up_node(north.carrier)
     north.pool_released_data()
@@ -82,7 +82,7 @@ def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_ba
     )
 
 
-def test_a_result_goes_down_into_a_region_and_comes_back(here):
+def test_result_moves_from_alliance_to_region_and_back(here):
     north, alliance, _ = set_up_carried_asset(here)
     institute, carrier = alliance.institute, north.carrier
     institute.make("pooled", *alliance.inputs)
@@ -103,7 +103,7 @@ def test_a_result_goes_down_into_a_region_and_comes_back(here):
     wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
 
 
-def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
+def test_new_member_receives_vouchers_and_dismissing_owner_invalidates_them(here):
     north, alliance, _ = set_up_carried_asset(here)
     north.carrier.comity("preview", "start", "pr-1", "--class", "data-steward")
     north.carrier.make("regional", "secret_pool", credential="preview/pr-1")
@@ -120,7 +120,7 @@ def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
 
 
 @pytest.mark.quick
-def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(after_hours, here):
+def test_voucher_revocation_survives_pruning_while_member_is_offline(after_hours, here):
     north, alliance, (agreed,) = set_up_carried_asset(here)
     carrier = north.carrier
     for _ in range(2):
@@ -138,7 +138,7 @@ def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(aft
     assert carrier.run_for_output(*listed).count("the voucher has expired") == 3
 
 
-def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
+def test_carrier_revokes_voucher_signed_with_its_previous_key(here):
     north, alliance, (agreed,) = set_up_carried_asset(here)
     north.carrier.comity("key", "renew")
     here.restart(north.carrier)
@@ -147,7 +147,7 @@ def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
     wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
 
 
-def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_result_on(here):
+def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(here):
     north, south = Region.create(here, "north", 2), Region.create(here, "south", 2)
     alliance, carrier, ministry = (
         Alliance.create(here, north, south),
@@ -185,7 +185,7 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)
 
 
-def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
+def test_every_owner_must_consent_to_transfer_and_to_copy_in_alliance(here):
     north = Region.create(here, "north")
     release = '[[releases]]\ndata_class = "regional"\nrecipients = ["institute.example"]\n'
     here.change_policy("north", north.members, REGION_POLICY + release)
@@ -209,7 +209,7 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     assert (cause.code, cause.parameters["owner"]) == ("copy_not_agreed", "north1.example")
 
 
-def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_region(here):
+def test_extra_carrier_step_cannot_bypass_region_release_approval(here):
     north = Region.create(here, "north", 2)
     each = (
         '[[releases]]\ndata_class = "{}"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
@@ -249,7 +249,7 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_after_an_owner_has_withdrawn_a_result_goes_only_to_those_who_have_its_input(here, is_copied):
+def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(here, is_copied):
     north, alliance, (agreed,) = set_up_carried_asset(here)
     carrier, to = north.carrier, alliance.institute.name
     copy = ReleaseRequest(

@@ -31,7 +31,7 @@ from study_coalitions import BASE, back_up_node, build_policy_toml, restore_node
 pytestmark = pytest.mark.slow_file
 
 
-def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
+def test_result_from_two_regions_verifies_and_becomes_tainted(tmp_path):
     """Each node is a process."""
     with run_libp2p_studies() as here:
         north, south = Region.create(here, "north", 2), Region.create(here, "south")
@@ -60,7 +60,7 @@ def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
         assert "south0.example/regional has no valid voucher from south" in said["voucher_missing"]
 
 
-def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
+def test_why_lineage_and_report_list_voucher_signers(here, tmp_path):
     north, alliance, _ = set_up_carried_asset(here)
     institute, sentence = alliance.institute, "signed by 2 of 2 members: north0.example, north1.example"
     institute.make("pooled", *alliance.inputs)
@@ -90,7 +90,7 @@ def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
         assert ("transferring data to other coalitions" in said) == is_told
 
 
-def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(here):
+def test_response_lists_missing_voucher_signers_and_node_retries(here):
     north, _, _ = set_up_carried_asset(here, 3)
     north.carrier.make("secret_pool", "north1.example/secret_released")
     north.members[2].stop()
@@ -104,7 +104,7 @@ def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(
     wait_until_truthy(lambda: north.carrier.bridge.submit_step(form).outcome == "execute")
 
 
-def test_an_owner_ends_its_agreement_and_gives_it_again(here):
+def test_owner_can_withdraw_and_regrant_consent(here):
     north, alliance, (agreed,) = set_up_carried_asset(here)
     north.members[1].comity("transition", "withdraw", agreed)
     wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
@@ -118,7 +118,7 @@ def test_an_owner_ends_its_agreement_and_gives_it_again(here):
     assert alliance.institute.step("pooled", *alliance.inputs).outcome == "execute"
 
 
-def test_vouchers_outlive_a_restart_a_restore_and_a_change_of_the_region(here):
+def test_vouchers_survive_restart_restore_and_new_region_epoch(here):
     north, alliance, _ = set_up_carried_asset(here)
     institute, file = alliance.institute, back_up_node(north.carrier)
     here.restart(institute)
@@ -139,7 +139,7 @@ def test_vouchers_outlive_a_restart_a_restore_and_a_change_of_the_region(here):
 
 
 @pytest.mark.quick
-def test_members_end_a_recognition_by_a_change(here):
+def test_policy_change_removes_recognition(here):
     north, alliance, _ = set_up_carried_asset(here)
     site = here.write_policy_files("alliance", build_policy_toml(ALLIANCE_ASSET_CLASSES), VOUCHER_RULE)
     said = alliance.institute.run_for_output(
@@ -154,7 +154,7 @@ def test_members_end_a_recognition_by_a_change(here):
 
 
 @pytest.mark.quick
-def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(here):
+def test_unmapped_class_is_refused_and_explain_collects_no_voucher(here):
     north = Region.create(here, "north", 2)
     alliance = Alliance.create(here, north)
     north.pool_released_data()
@@ -172,7 +172,7 @@ def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(he
     assert said.endswith("no mapping for these classes from north: place, regional")
 
 
-def test_sealed_data_cross_only_into_a_coalition_that_seals_them(here):
+def test_sealed_data_moves_only_to_coalition_that_also_seals_it(here):
     north, alliance, _ = set_up_carried_asset(here)
     here.change_policy("north", north.members, f'sealed = ["regional"]\n{REGION_POLICY}', SMALL_GROUP_RULE)
     form = north.carrier.build_step_request("regional", "secret_pool")
@@ -182,7 +182,7 @@ def test_sealed_data_cross_only_into_a_coalition_that_seals_them(here):
     assert north.carrier.bridge.explain(form).outcome == "execute"
 
 
-def test_rules_above_judge_the_translated_classes_of_columns(here):
+def test_alliance_rules_evaluate_mapped_column_classes(here):
     no_places = (
         '@id("places") @mode("restrict") @reason("place") forbid(principal, action == Action::"include",'
         ' resource is Column) when { resource.column_class == "location" };'
@@ -193,7 +193,7 @@ def test_rules_above_judge_the_translated_classes_of_columns(here):
 
 
 @pytest.mark.quick
-def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
+def test_data_reaches_third_coalition_only_with_original_owners_consent(here):
     north, alliance, _ = set_up_carried_asset(here)
     institute, ministry = alliance.institute, here.member("ministry.example")
     institute.make("pooled", *alliance.inputs)
@@ -238,7 +238,7 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
         ),
     ],
 )
-def test_a_wrong_entry_is_named_with_its_line(tmp_path, entry, said):
+def test_invalid_recognition_entry_error_includes_location(tmp_path, entry, said):
     digest = json.dumps("ab" * 32)
     roots = (
         f'name = "r"\ncoalition = {digest}\nepoch_number = 0\nepoch = {digest}\nmade = 2026-01-01T00:00:00Z\n'

@@ -101,7 +101,7 @@ def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
                 (fingerprint,) = FINGERPRINT.findall(said)
 
 
-def test_organizations_do_what_the_pages_say() -> None:
+def test_coalition_guides_work_as_documented() -> None:
     with create_short_temp_dir() as place, ExitStack() as stack:
         for name in ("clinic", "institute", "registry", "ministry", "mail", "dagster"):
             (place / name).mkdir()

@@ -103,7 +103,7 @@ def wanted(answer: StepResponse) -> str:
     return " ".join(need.message for need in answer.needs)
 
 
-def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
+def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north = here.member(NORTH)
@@ -253,7 +253,7 @@ def after_pruning(north, work, review, ended) -> None:
     assert execute_sql(store, "SELECT count(*) FROM file_lists") < [before]
 
 
-def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
+def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, institute = create_clinic_and_institute(here, AT_HOME, BY_OWNER)
@@ -310,7 +310,9 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     assert "it was withdrawn" in wanted(work.run(north))
 
 
-def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_show_computes_checkout_digest_without_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     work = Checkout(tmp_path / "work", "letters")
     (shown,) = run_comity("code", "show", "letters", "--checkout", work.folder, "--json").json
@@ -321,7 +323,7 @@ def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_only_the_review_of_code_in_use_is_a_problem_and_its_reviewer_renews_it(monkeypatch):
+def test_only_review_in_use_is_due_for_renewal_and_needs_reviewer_key(monkeypatch):
     clock = ShiftedClock(monkeypatch)
     with run_study_harness() as here:
         north = here.member(NORTH)

@@ -40,7 +40,7 @@ LISTS = (
 )  # fmt: skip
 
 
-def test_people_get_an_answer_without_naming_a_coalition(here: StudyHarness) -> None:
+def test_list_commands_cover_all_coalitions_by_default(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.make("secret_patients")
     north.make("released", "secret_patients", columns=["sex"])
@@ -57,9 +57,7 @@ def test_people_get_an_answer_without_naming_a_coalition(here: StudyHarness) -> 
     assert any(each.endswith(f"sizes: {NORTH}/secret_patients.") for each in north.comity(*words)["warnings"])
 
 
-def test_a_command_that_cannot_know_lists_the_coalitions(
-    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ambiguous_coalition_error_lists_choices(here: StudyHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     north, _ = create_clinic_and_institute(here)
     for words in ("owner-policy publish --consent *=live", "intent list --json", "coalition leave"):
         said = north.run_for_output(*words.split(), status=2)
@@ -79,7 +77,7 @@ def test_a_command_that_cannot_know_lists_the_coalitions(
     assert len(north.comity("node", "status")["members"]) == 1
 
 
-def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(
+def test_rules_stop_applying_after_leaving_coalition_until_rejoining(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.periodic_tasks.POLL_INTERVAL_S", 0.3)
@@ -114,7 +112,7 @@ def ticketed(member: StudyMember, key: Path, credential: str, run: str) -> Any:
     return lambda: member.step("released", run=run, ticket=ticket)
 
 
-def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: StudyHarness) -> None:
+def test_ticket_and_revocation_apply_to_every_coalition(here: StudyHarness) -> None:
     asked = build_asset_rule("released", REFUSED, "context.ticket")
     north, _ = create_clinic_and_institute(here, asked, asked)
     key, (at_home, in_study) = steward(north, "home", "study")
@@ -126,7 +124,7 @@ def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: StudyHarn
         assert len(north.list_records(name, "revocation")) >= 1
 
 
-def test_an_agent_or_person_without_a_credential_in_one_coalition_gets_a_command(here: StudyHarness) -> None:
+def test_missing_credential_in_one_coalition_suggests_working_command(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     agent = CredentialHolder.create(north, "agent").issue_credential("--coalition", "home")
     with pytest.raises(NodeError, match="study") as raised:
@@ -149,7 +147,7 @@ def test_an_agent_or_person_without_a_credential_in_one_coalition_gets_a_command
 
 
 @pytest.mark.quick
-def test_why_gives_no_cause_that_is_about_other_columns(here: StudyHarness) -> None:
+def test_why_omits_causes_for_other_columns(here: StudyHarness) -> None:
     north = here.member(NORTH)
     for name, column in (("home", "email"), ("study", "ward")):
         classes = {"email": "plain", "ward": "plain", "days": "plain", column: "personal"}
@@ -175,7 +173,7 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: StudyHarness) -> N
 
 
 @pytest.mark.quick
-def test_a_step_that_ignores_a_wildcard_gets_no_record(here: StudyHarness) -> None:
+def test_output_with_column_withheld_by_wildcard_is_not_recorded(here: StudyHarness) -> None:
     """Steps of earlier releases do that."""
     north = here.member(NORTH)
     entry = 'out\ncolumn_classes = { personal = ["*email"] }'
@@ -187,7 +185,7 @@ def test_a_step_that_ignores_a_wildcard_gets_no_record(here: StudyHarness) -> No
     assert north.record_outputs(replace(answer, outputs=[replace(output, columns=["days"])]))
 
 
-def test_a_backup_brings_back_every_coalition(here: StudyHarness) -> None:
+def test_restore_recovers_every_coalition(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.make("secret_patients")
     north.make("released", "secret_patients")
@@ -207,7 +205,7 @@ def test_a_backup_brings_back_every_coalition(here: StudyHarness) -> None:
 
 
 @pytest.mark.parametrize("words", ["key renew", "key lost node"])
-def test_a_new_certificate_is_made_for_every_coalition(here: StudyHarness, words: str) -> None:
+def test_key_replacement_issues_certificate_in_every_coalition(here: StudyHarness, words: str) -> None:
     north, _ = create_clinic_and_institute(here)
     before = [len(north.list_records(name, "node_certificate")) for name in ("home", "study")]
     if "lost" in words:
@@ -223,7 +221,7 @@ def test_a_new_certificate_is_made_for_every_coalition(here: StudyHarness, words
     assert north.step("secret_patients").outcome == "execute"
 
 
-def test_versions_cross_into_a_successor_in_the_same_home(here: StudyHarness) -> None:
+def test_versions_carry_over_to_successor_coalition_on_same_node(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member("institute.example")
     here.create_coalition("study", [north, institute], HOME_POLICY)
     north.make("secret_patients")
@@ -238,7 +236,7 @@ def test_versions_cross_into_a_successor_in_the_same_home(here: StudyHarness) ->
     assert [row["asset"].partition("/")[2] for row in rows] == ["released", "secret_patients"]
 
 
-def test_observation_covers_every_coalition(here: StudyHarness) -> None:
+def test_audit_mode_applies_to_every_coalition(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, "", build_asset_rule("released", REFUSED))
     north.comity("observe", "start", "*/**")
     assert north.step("released").outcome == "ungoverned"
@@ -246,7 +244,7 @@ def test_observation_covers_every_coalition(here: StudyHarness) -> None:
     assert north.step("released").outcome == "refuse"
 
 
-def test_a_stolen_key_is_revoked_in_every_coalition(here: StudyHarness) -> None:
+def test_stolen_key_is_revoked_in_every_coalition(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     steward(north, "home", "study")
     north.comity("key", "stolen", "steward/1")
@@ -255,7 +253,7 @@ def test_a_stolen_key_is_revoked_in_every_coalition(here: StudyHarness) -> None:
         assert [row["state"] for row in rows if row["subject"].endswith("steward/1")] == ["revoked"]
 
 
-def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here: StudyHarness) -> None:
+def test_new_organization_key_is_usable_once_every_coalition_lists_it(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     key = here.place / "organization-2.pem"
     run_comity("key", "new", key)
@@ -276,7 +274,7 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
     assert north.step("released").outcome == "execute"
 
 
-def test_people_read_and_approve_the_intent_that_waits(here: StudyHarness) -> None:
+def test_step_returns_intent_from_coalition_that_needs_approval(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("released", DEFERRED, APPROVED))
     north.make("secret_patients")
     form = north.build_step_request("released", "secret_patients", wait_s=0.0)
@@ -293,7 +291,7 @@ def test_people_read_and_approve_the_intent_that_waits(here: StudyHarness) -> No
     north.record_outputs(north.bridge.get_step(answer.intent, 10.0))
 
 
-def test_the_assets_that_were_made_from_an_internal_one_include_those_of_partners(here: StudyHarness) -> None:
+def test_downstream_assets_of_internal_asset_include_partner_assets(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     north.make("secret_patients")
     north.make("released", "secret_patients")
@@ -308,7 +306,7 @@ def test_the_assets_that_were_made_from_an_internal_one_include_those_of_partner
     ]
 
 
-def test_a_preview_begins_and_ends_in_every_coalition(here: StudyHarness) -> None:
+def test_preview_starts_and_ends_in_every_coalition(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.comity("preview", "start", "pr-1", "--class", "data-steward")
     assert north.step("released", credential="preview/pr-1").outcome == "execute"

@@ -60,7 +60,7 @@ def runs_without_node(member: StudyMember, asset: str) -> bool:
 
 
 @pytest.mark.slow
-def test_each_coalition_gets_its_own_record_before_a_step_runs(here: StudyHarness) -> None:
+def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, "", build_asset_rule("released", REFUSED))
     home, study = NodeDirectory(north.home).list_coalitions()
     secret, released = f"{NORTH}/secret_patients", f"{NORTH}/released"
@@ -104,7 +104,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: StudyHarnes
 
 
 @pytest.mark.slow
-def test_a_stopped_node_signs_through_the_command(here: StudyHarness) -> None:
+def test_command_signs_audit_mode_record_while_node_is_stopped(here: StudyHarness) -> None:
     north = here.member(NORTH)
     home = NodeDirectory(north.home)
     north.comity("observe", "start", "*/**")
@@ -136,7 +136,7 @@ def test_a_stopped_node_signs_through_the_command(here: StudyHarness) -> None:
     assert (runs_without_node(north, "a"), runs_without_node(north, "b")) == (True, False)
 
 
-def test_a_store_without_decisions_is_known_as_upgraded(here: StudyHarness) -> None:
+def test_older_store_without_decisions_is_recognized_as_upgraded(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], HOME_POLICY)
     north.stop()
@@ -160,7 +160,7 @@ def prune(home: NodeDirectory) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "upgrade", "new key"])
-def test_a_pruning_is_signed_and_the_log_goes_on(here: StudyHarness, before: str) -> None:
+def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) -> None:
     north, institute = create_clinic_and_institute(here)
     study = NodeDirectory(north.home).list_coalitions()[1]
     north.comity("observe", "start", "watched")
@@ -201,7 +201,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: StudyHarness, before: str
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("has_new_key", [False, True])
-def test_a_coalition_that_was_left_can_be_pruned(here: StudyHarness, *, has_new_key: bool) -> None:
+def test_coalition_can_be_pruned_after_leaving(here: StudyHarness, *, has_new_key: bool) -> None:
     north, _ = create_clinic_and_institute(here)
     study = NodeDirectory(north.home).list_coalitions()[1]
     for _ in range(4):
@@ -215,7 +215,7 @@ def test_a_coalition_that_was_left_can_be_pruned(here: StudyHarness, *, has_new_
     assert len(said(study, "pruned")) == (not has_new_key)
 
 
-def test_a_log_whose_row_was_deleted_does_not_begin_again(here: StudyHarness) -> None:
+def test_deleted_log_row_raises_error_instead_of_starting_new_log(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], HOME_POLICY)
     north.stop()

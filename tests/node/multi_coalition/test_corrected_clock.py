@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_steps_of_the_wrong_time_run_again(monkeypatch, restarts):
+def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch, restarts):
     clock = ShiftedClock(monkeypatch)
     with run_study_harness() as here:
         north, institute = create_clinic_and_institute(

@@ -92,7 +92,7 @@ def require_twins(member: StudyMember, **counts: int) -> None:
         assert len(at_home) == count
 
 
-def test_starts_discards_versions_and_checks_get_their_twins(here: StudyHarness) -> None:
+def test_restart_repairs_missing_start_discard_version_and_check_records(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     intent = north.step([OutputSpec("released", key, ["sex", "a b"]) for key in "ab"]).intent
     start = StartRequest(intent, "released", "a", also=["b"])
@@ -124,7 +124,7 @@ def test_starts_discards_versions_and_checks_get_their_twins(here: StudyHarness)
 
 
 @pytest.mark.slow
-def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
+def test_step_is_never_submitted_or_discarded_in_only_one_coalition(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, _ = create_clinic_and_institute(here, "", build_asset_rule("pooled", DEFERRED, APPROVED))

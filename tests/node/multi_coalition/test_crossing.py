@@ -54,7 +54,7 @@ def fields_of(value: Any, path: str = "") -> set[str]:
     return {path} if value else set()
 
 
-def test_a_partner_holds_only_the_allowed_fields(here: StudyHarness) -> None:
+def test_partner_receives_only_allowed_intent_fields(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("secret_patients", SMALL_GROUPS))
     inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
     first = north.make("secret_patients", purpose="care", **inside)
@@ -86,7 +86,7 @@ def test_a_partner_holds_only_the_allowed_fields(here: StudyHarness) -> None:
         assert record.header.coalition not in stored if record.header.coalition else True
 
 
-def test_classes_and_obligations_survive_the_border(here: StudyHarness) -> None:
+def test_classes_and_obligations_propagate_across_coalitions(here: StudyHarness) -> None:
     ruled = build_asset_rule("released", SMALL_GROUPS, '!context.input_classes.contains("health")')
     north, institute = create_clinic_and_institute(here, "", NOTHING_PERSONAL + ruled)
     north.make("secret_patients")
@@ -105,7 +105,7 @@ def test_classes_and_obligations_survive_the_border(here: StudyHarness) -> None:
     ] == ["min_group_rows"]
 
 
-def test_rules_see_a_crossing_as_the_members_own_word(here: StudyHarness) -> None:
+def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(here: StudyHarness) -> None:
     proved = build_asset_rule(
         "released", '@mode("refuse") @reason("own_word")', "context.input_tier_min >= 1"
     )
@@ -116,7 +116,7 @@ def test_rules_see_a_crossing_as_the_members_own_word(here: StudyHarness) -> Non
     assert [each["standing"] for each in north.reader("home").list_intents()] == ["permitted"] * 2
 
 
-def test_trust_does_not_step_down_at_the_border(here: StudyHarness) -> None:
+def test_trust_downgrade_across_coalitions_is_deferred(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.make("secret_patients")
     north.comity("transition", "publish", "--type", "trust", "--asset", "released", "--coalition", "home")
@@ -139,7 +139,7 @@ def institute_with_data(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
     return north, institute
 
 
-def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: StudyHarness) -> None:
+def test_owner_rules_apply_to_partner_internal_derived_assets(here: StudyHarness) -> None:
     north, institute = institute_with_data(here)
     institute.make("first", "pooled")
     institute.make("second", "first")
@@ -155,7 +155,7 @@ def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: StudyHarness) ->
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["owner_says_no"])
 
 
-def test_data_are_at_home_once_their_owner_has_released_them(here: StudyHarness) -> None:
+def test_data_is_governed_internally_after_owner_waives_consent(here: StudyHarness) -> None:
     north, institute = institute_with_data(here)
     north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
     wait_until_truthy(lambda: institute.reader("study").list_transitions())
@@ -164,7 +164,7 @@ def test_data_are_at_home_once_their_owner_has_released_them(here: StudyHarness)
     assert institute.step("chart", "summary").votes == {INSTITUTE: "execute"}
 
 
-def test_adoption_does_not_take_away_an_owner(here: StudyHarness) -> None:
+def test_adoption_preserves_owners(here: StudyHarness) -> None:
     _, institute = institute_with_data(here)
     institute.make("first", "pooled")
     adopted = institute.step("first", orchestrator="comity", step="adopt")
@@ -173,7 +173,7 @@ def test_adoption_does_not_take_away_an_owner(here: StudyHarness) -> None:
     assert institute.get_latest_version("first", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
 
 
-def test_leaving_does_not_free_the_data_of_others(here: StudyHarness) -> None:
+def test_leaving_coalition_does_not_unlock_other_members_data(here: StudyHarness) -> None:
     _, institute = institute_with_data(here)
     institute.make("first", "pooled")
     institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
@@ -183,7 +183,7 @@ def test_leaving_does_not_free_the_data_of_others(here: StudyHarness) -> None:
     assert institute.step("pooled").votes == {INSTITUTE: "execute"}
 
 
-def test_data_enter_another_study_only_with_their_owners_agreement(here: StudyHarness) -> None:
+def test_data_enters_another_coalition_only_with_owner_consent(here: StudyHarness) -> None:
     north, institute = institute_with_data(here)
     east = here.member(EAST)
     here.create_coalition("at-east", [east], build_policy_toml({f"{EAST}/**": "internal"}))
@@ -222,7 +222,7 @@ def test_data_enter_another_study_only_with_their_owners_agreement(here: StudyHa
         east.step("onward", "own")
 
 
-def test_an_internal_version_is_not_copied_to_partners(here: StudyHarness) -> None:
+def test_internal_version_is_not_copied_to_partners(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     made = north.make("secret_patients")
     for member in (INSTITUTE, "*"):
@@ -230,7 +230,7 @@ def test_an_internal_version_is_not_copied_to_partners(here: StudyHarness) -> No
         assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
 
 
-def test_former_partners_get_no_copy(here: StudyHarness) -> None:
+def test_copy_to_former_partner_is_denied(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     made = north.make("released")
@@ -239,7 +239,7 @@ def test_former_partners_get_no_copy(here: StudyHarness) -> None:
         assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
 
 
-def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: StudyHarness) -> None:
+def test_copy_also_requires_release_under_internal_policy(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     here.create_coalition(
         "home", [north], HOME_POLICY + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n'
@@ -249,7 +249,7 @@ def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: StudyHarness) -
     assert (said.allowed, said.withheld) == (False, ["internal"])
 
 
-def test_a_preview_does_not_cross_into_production(here: StudyHarness) -> None:
+def test_preview_version_cannot_reach_production_via_another_coalition(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.comity("preview", "start", "pr-1", "--class", "data-steward", "--coalition", "home")
     north.make("secret_patients", credential="preview/pr-1")
@@ -259,7 +259,7 @@ def test_a_preview_does_not_cross_into_production(here: StudyHarness) -> None:
         north.step("released", "secret_patients", credential="preview/pr-1")
 
 
-def test_assets_move_home_by_a_change_of_policy_with_their_lineage(here: StudyHarness) -> None:
+def test_assets_keep_lineage_when_policy_change_makes_them_internal(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     common = build_policy_toml(
         {"*/secret_patients": "health", "*/released": "released", "*/pooled": "pooled"}
@@ -291,7 +291,7 @@ def test_assets_move_home_by_a_change_of_policy_with_their_lineage(here: StudyHa
     assert north.get_latest_version("secret_patients", "home")["generation"] == 2
 
 
-def test_a_version_that_was_found_wrong_does_not_cross(here: StudyHarness) -> None:
+def test_invalidated_version_cannot_be_used_in_another_coalition(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     here.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
     north.make("moved")
@@ -302,7 +302,7 @@ def test_a_version_that_was_found_wrong_does_not_cross(here: StudyHarness) -> No
         north.step("secret_cleaned", "moved")
 
 
-def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: StudyHarness) -> None:
+def test_invalidating_internal_version_taints_partner_derived_versions(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     made = north.make("secret_patients")
     north.make("secret_between", "secret_patients")
@@ -322,7 +322,7 @@ def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: StudyH
 
 
 @pytest.mark.parametrize("found_in", ["home", "study"])
-def test_a_version_that_fails_in_one_coalition_is_taken_back_in_each(
+def test_failed_verification_in_one_coalition_rolls_back_version_in_all(
     here: StudyHarness, found_in: str
 ) -> None:
     north, institute = create_clinic_and_institute(here)

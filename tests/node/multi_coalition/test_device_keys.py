@@ -39,7 +39,7 @@ def is_whole_or_nothing(service: KeyService, folder: Path, *words: object) -> in
     raise AssertionError
 
 
-def test_an_organization_moves_its_key_into_a_token(
+def test_organization_key_migrates_to_hardware_token(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, institute = create_clinic_and_institute(here)
@@ -91,7 +91,7 @@ def test_an_organization_moves_its_key_into_a_token(
     assert not [path for path, data in files_in(north.home).items() if PIN.encode() in data]
 
 
-def test_init_leaves_nothing_if_a_signature_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_leaves_no_files_if_signing_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
     service = make_key_service(tmp_path / "service")
@@ -102,7 +102,7 @@ def test_init_leaves_nothing_if_a_signature_fails(tmp_path: Path, monkeypatch: p
         assert not (home / "keys/organization.pem").exists()
 
 
-def test_no_command_writes_between_its_signatures(
+def test_commands_write_nothing_until_all_signatures_succeed(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(here.place / "state"))

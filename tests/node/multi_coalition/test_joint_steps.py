@@ -59,7 +59,7 @@ def standings(member: StudyMember, coalition: str) -> list[str]:
     return [each["standing"] for each in member.reader(coalition).list_intents()]
 
 
-def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: StudyHarness) -> None:
+def test_internal_step_is_decided_locally_while_partner_is_down(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     institute.stop()
     answer = north.step("secret_patients")
@@ -69,9 +69,7 @@ def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Stu
     assert north.list_records("study", "intent") == []
 
 
-def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partner(
-    here: StudyHarness,
-) -> None:
+def test_subject_lookup_works_in_each_coalition_but_not_for_partner(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     north.make("secret_patients")
     answer = north.step("released", "secret_patients")
@@ -89,7 +87,7 @@ def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partn
     assert institute.comity("why", "--subject", 4711, "--coalition", "study") == nothing
 
 
-def test_a_step_gets_what_both_permit_and_both_records_say_so(here: StudyHarness) -> None:
+def test_step_gets_intersection_of_permits_and_both_records_reflect_it(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(
         here, NO_DAYS + build_asset_rule("released", SMALL_GROUPS), NOTHING_PERSONAL
     )
@@ -125,7 +123,7 @@ def test_a_step_gets_what_both_permit_and_both_records_say_so(here: StudyHarness
     assert institute.step("pooled", f"{NORTH}/released").outcome == "execute"
 
 
-def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: StudyHarness) -> None:
+def test_column_withheld_by_one_coalition_is_recorded_in_neither(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, NO_DAYS)
     north.make("secret_patients")
     answer = north.step([OutputSpec("released", columns=["sex", "days"])], "secret_patients")
@@ -145,7 +143,7 @@ def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Stud
         assert [each.header.outcome for each in made] == ["staged"]
 
 
-def test_coalitions_that_permit_no_common_column_refuse(here: StudyHarness) -> None:
+def test_step_is_refused_if_coalitions_permit_no_common_column(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, NO_DAYS, NOTHING_PERSONAL)
     north.make("secret_patients")
     answer = north.step([OutputSpec("released", columns=["age", "days"])], "secret_patients")
@@ -156,7 +154,9 @@ def test_coalitions_that_permit_no_common_column_refuse(here: StudyHarness) -> N
 
 
 @pytest.mark.parametrize("refusing", ["home", "study"])
-def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: StudyHarness, refusing: str) -> None:
+def test_refusal_in_one_coalition_withdraws_pending_intent_in_other(
+    here: StudyHarness, refusing: str
+) -> None:
     rules = [build_asset_rule("released", REFUSED), build_asset_rule("released", DEFERRED, APPROVED)]
     north, _ = create_clinic_and_institute(here, *(rules if refusing == "home" else reversed(rules)))
     answer = north.step("released")
@@ -164,7 +164,7 @@ def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: StudyHarness, 
     assert standings(north, "study" if refusing == "home" else "home") == ["withdrawn"]
 
 
-def test_a_table_goes_without_a_digest_only_if_both_allow_it(here: StudyHarness) -> None:
+def test_table_may_omit_digest_only_if_both_coalitions_allow_it(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     allowed = "plain\nunbound = true"
     here.create_coalition(
@@ -186,7 +186,7 @@ def test_a_table_goes_without_a_digest_only_if_both_allow_it(here: StudyHarness)
     assert north.comity("why", "both", "--coalition", "home")["refused"] == []
 
 
-def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: StudyHarness) -> None:
+def test_step_awaits_approvals_from_both_coalitions_in_parallel(here: StudyHarness) -> None:
     rule = build_asset_rule("released", DEFERRED, APPROVED)
     north, institute = create_clinic_and_institute(here, rule, rule)
     approve_at_home, approve_in_study = create_approver(north, "home"), create_approver(institute, "study")
@@ -209,7 +209,7 @@ BOTH = (
 )
 
 
-def test_partners_decide_only_on_their_part_of_a_step(here: StudyHarness) -> None:
+def test_partners_decide_only_on_outputs_their_coalition_governs(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(
         here, build_asset_rule("secret_patients", SMALL_GROUPS), NOTHING_PERSONAL
     )
@@ -226,7 +226,7 @@ def test_partners_decide_only_on_their_part_of_a_step(here: StudyHarness) -> Non
     assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
 
 
-def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: StudyHarness) -> None:
+def test_output_is_skipped_if_another_coalition_refuses_its_parent(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, "", build_asset_rule("released", REFUSED))
     children = (
         OutputSpec("secret_child", reads=["released"]),
@@ -237,7 +237,7 @@ def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Stud
     assert (answer.outcome, answer.left_waiting) == ("restrict", [])
 
 
-def test_internal_outputs_go_on_while_the_partner_is_down(
+def test_internal_outputs_proceed_while_partner_is_down(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(joint_decision, "QUORUM_GRACE_S", 1)
@@ -253,7 +253,7 @@ def test_internal_outputs_go_on_while_the_partner_is_down(
     assert sorted(standings(north, "study")) == ["held", "withdrawn"]
 
 
-def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: StudyHarness) -> None:
+def test_held_run_waits_for_every_coalition_and_withdraws_intents_when_ended(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, build_asset_rule("released", DEFERRED, APPROVED))
     approve = create_approver(north, "home")
 
@@ -279,7 +279,7 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: StudyHa
     wait_until_truthy(lambda: state("second") == "decided")
 
 
-def test_many_partitions_begin_and_are_recorded_together(here: StudyHarness) -> None:
+def test_batched_partitions_are_started_and_recorded_in_both_coalitions(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     days = [f"2026-01-{day:02}" for day in range(1, 11)]
     answer = north.step([OutputSpec("released", day) for day in days])

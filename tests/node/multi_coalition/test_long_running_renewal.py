@@ -91,7 +91,7 @@ def follow_messages(member, log):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("acts", "stride"), [("at a warning", 14), ("after a failure", 7)])
-def test_no_step_fails_without_a_warning_of_two_weeks(monkeypatch, acts, stride):
+def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
     stride = 1 if os.environ.get("COMITY_THOROUGH") else stride
     clock = ShiftedClock(monkeypatch)
     with run_study_harness() as here:

@@ -71,7 +71,7 @@ def has(member, text):
     return any(text in each.read_bytes() for each in member.home.rglob("*") if each.is_file())
 
 
-def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, here):
+def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sent, here):
     north, institute = create_clinic_and_institute(here)
     east, south = here.member(EAST), here.member(SOUTH)
     here.create_coalition("third", [institute, east], STUDY_POLICY)
@@ -106,7 +106,7 @@ def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, h
     )
 
 
-def test_a_partner_shows_that_the_store_of_the_coalition_of_one_was_set_back():
+def test_partner_witness_reveals_reverted_single_member_store():
     with run_study_harness(expected=["store_set_back"]) as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         turn_on(north)
@@ -126,7 +126,7 @@ def test_a_partner_shows_that_the_store_of_the_coalition_of_one_was_set_back():
         assert execute_sql(study, "SELECT ahead FROM logs") == [(b"",)]
 
 
-def test_a_report_is_green_only_if_the_partners_have_cosigned_for_it(here):
+def test_report_has_no_exceptions_only_if_partners_cosigned(here):
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     turn_on(north)
     here.create_coalition("home", [north], HOME_POLICY)

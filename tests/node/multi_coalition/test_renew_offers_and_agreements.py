@@ -23,7 +23,7 @@ def due(member):
     return {(row["kind"], row["name"]) for row in member.comity("renew", "--check", status=None)["endings"]}
 
 
-def test_an_offer_is_renewed_with_its_options_unless_it_was_withdrawn(monkeypatch):
+def test_offer_is_renewed_with_same_options_unless_withdrawn(monkeypatch):
     clock = ShiftedClock(monkeypatch)
     with run_study_harness() as here:
         institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
@@ -40,7 +40,7 @@ def test_an_offer_is_renewed_with_its_options_unless_it_was_withdrawn(monkeypatc
         assert institute.comity("pool", TOTAL_SQL.format("visits"), "--wait", 30)["rows"][0]["patients"] == 60
 
 
-def test_an_agreement_to_share_warns_the_step_and_is_renewed(monkeypatch):
+def test_expiring_sharing_agreement_warns_step_and_can_be_renewed(monkeypatch):
     clock = ShiftedClock(monkeypatch)
     releases = f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\napprovals = ["officer"]\n'
     with run_study_harness() as here:
@@ -61,7 +61,7 @@ def test_an_agreement_to_share_warns_the_step_and_is_renewed(monkeypatch):
         assert [row["state"] for row in north.comity("release", "list") if row["record"]] == ["approved"]
 
 
-def test_a_carrier_is_warned_of_an_owners_agreement_and_goes_on_after_its_renewal(monkeypatch):
+def test_carrier_is_warned_of_expiring_owner_consent_and_continues_after_renewal(monkeypatch):
     clock = ShiftedClock(monkeypatch)
     with run_study_harness() as here:
         region, _, _ = set_up_carried_asset(here)

@@ -119,7 +119,7 @@ def see_a_result_wait(north: StudyMember, version: str) -> None:
         )
 
 
-def test_a_request_says_which_data_go_to_whom(here: StudyHarness) -> None:
+def test_request_summary_describes_data_and_recipients(here: StudyHarness) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     clinic(here, north, institute)
     patients = f"<patients>: <personal> data owned by {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."

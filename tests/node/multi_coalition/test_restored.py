@@ -70,7 +70,7 @@ def warned(member: StudyMember) -> set[str]:
     return {each["about"] for each in warnings(member)}
 
 
-def test_a_list_waits_until_it_is_made_again_or_confirmed(here: StudyHarness) -> None:
+def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, WITHDRAWN)
     north.make("withdrawals")
     made = north.make("released", columns=["id"])
@@ -114,7 +114,7 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: StudyHarness) ->
     waits(lambda: north.step(released))
 
 
-def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: StudyHarness) -> None:
+def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here, WITHDRAWN)
     # The rule cannot apply to an asset of another name, so this one needs no list.
     north.make("beds")
@@ -163,7 +163,7 @@ def states(member: StudyMember, holder: CredentialHolder) -> set[str]:
 
 
 @pytest.mark.quick
-def test_a_table_from_after_the_backup_is_to_be_made_again(here: StudyHarness) -> None:
+def test_table_written_after_backup_must_be_rematerialized(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.make("secret_patients")
     file = back_up_node(north)
@@ -181,7 +181,7 @@ def test_a_table_from_after_the_backup_is_to_be_made_again(here: StudyHarness) -
     assert "was restored" in run_comity("verify", report).output
 
 
-def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: StudyHarness) -> None:
+def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locally(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("letters", DEFERRED, APPROVED))
     approves = ("--class", "officer", "--action", "approve", "--asset", "*/**")
     stolen, moved = (in_both(CredentialHolder.create(north, "person"), *approves) for _ in range(2))
@@ -261,7 +261,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: StudyHarn
     assert not warned(north)
 
 
-def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_waits(
+def test_restore_neither_revives_revoked_automation_nor_trusts_unconfirmed_approver(
     here: StudyHarness,
 ) -> None:
     north, institute = create_clinic_and_institute(here, "", build_asset_rule("pooled", DEFERRED, APPROVED))
@@ -285,7 +285,7 @@ def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_wai
     wait_until_truthy(lambda: institute.bridge.get_step(intent).votes[NORTH] == "restore_unconfirmed")
 
 
-def test_the_table_of_cursors_holds_only_cursors(here: StudyHarness) -> None:
+def test_cursors_table_contains_only_cursors(here: StudyHarness) -> None:
     """After work in two coalitions, events that wait, questions by asset, and a restore."""
     north, _ = create_clinic_and_institute(here)
     with run_receiver() as gone:
@@ -307,6 +307,6 @@ def test_the_table_of_cursors_holds_only_cursors(here: StudyHarness) -> None:
 
 
 @pytest.mark.quick
-def test_a_note_with_invalid_utf8_is_damaged(tmp_path) -> None:
+def test_restore_marker_with_invalid_utf8_is_treated_as_unconfirmed(tmp_path) -> None:
     (tmp_path / "restored.json").write_bytes(b'[{"key": "\xff"}]')
     assert "has not confirmed" in describe_restores(NodeDirectory(tmp_path))[0]

@@ -90,7 +90,7 @@ def refused(request: Callable[[], object]) -> list[str]:
     return shlex.split(raised.value.hint.split("`")[1])[1:]
 
 
-def test_a_node_signs_nothing_until_it_has_a_new_key(here: StudyHarness) -> None:
+def test_reverted_node_signs_nothing_until_it_has_new_key(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("letters", DEFERRED, APPROVED))
     agent = CredentialHolder.create(north, "agent").issue_credential(
         "--read", "released", "--coalition", "home"
@@ -169,7 +169,7 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: StudyHarness) -> None
     witnessed(north)
 
 
-def test_the_first_step_after_a_start_waits_for_a_witness(
+def test_first_step_after_startup_waits_for_witness(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, institute = create_clinic_and_institute(here)
@@ -255,7 +255,7 @@ def moved(here: StudyHarness, north: StudyMember) -> None:
     ],
     ids=["restored-and-renewed", "restored", "restored-twice", "renewed", "stolen", "store-lost", "moved"],
 )
-def test_a_node_goes_on_and_its_log_says_what_happened(
+def test_node_continues_and_logs_cause_after_restore_rekey_or_move(
     here: StudyHarness,
     change: Callable[[StudyHarness, StudyMember], None],
     causes: list[str],
@@ -288,7 +288,7 @@ def test_a_node_goes_on_and_its_log_says_what_happened(
     assert "store_set_back" not in [line["event"] for line in here.lines]
 
 
-def test_an_old_node_stops_after_the_restored_one_has_run(here: StudyHarness) -> None:
+def test_original_node_refuses_steps_after_restored_copy_has_run(here: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(here)
     north.comity("node", "backup", here.place / "backup")
     witnessed(north)
@@ -304,7 +304,7 @@ def test_an_old_node_stops_after_the_restored_one_has_run(here: StudyHarness) ->
     refused(lambda: old.step("beds"))
 
 
-def test_a_restored_node_gets_the_intents_of_its_lost_votes_back(here: StudyHarness) -> None:
+def test_restored_node_recovers_intents_of_its_lost_votes(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     north.comity("node", "backup", here.place / "backup")
     institute.make("released")

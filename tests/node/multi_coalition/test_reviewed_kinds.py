@@ -37,7 +37,7 @@ def review(holder: CredentialHolder, *words: object, status: int = 0) -> Any:
     return holder.member.comity("code", "review", *words, *whose, status=status)
 
 
-def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(here: StudyHarness) -> None:
+def test_sql_review_covers_every_agent_but_only_exact_statement(here: StudyHarness) -> None:
     north = create_query_member(here, NORTH)
     here.create_coalition("home", [north], EVERYTHING, REVIEWED)
     write_asset_version(north, "notes", {"note": ["a", "b"]})
@@ -70,7 +70,7 @@ def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(here: 
 
 
 @pytest.mark.slow
-def test_a_reviewed_command_runs_until_a_word_or_a_line_changes(here: StudyHarness) -> None:
+def test_reviewed_command_runs_until_arguments_or_script_change(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], EVERYTHING, REVIEWED)
     bench, ann = ExecWorkspace(here.place / "work", north.home), create_officer(north)
@@ -123,7 +123,7 @@ MODELS = {
 @pytest.mark.slow
 @pytest.mark.xdist_group("dbt")
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
-def test_reviewed_models_run_and_dbt_compiles_only_the_measured_files(
+def test_reviewed_models_run_and_dbt_compiles_only_measured_files(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_forked_dbt(monkeypatch)

@@ -67,7 +67,7 @@ def goes_on_at_home(north: StudyMember) -> None:
 
 
 @pytest.mark.quick
-def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: StudyHarness, tmp_path: Path) -> None:
+def test_steps_wait_for_coalition_that_cannot_be_opened(here: StudyHarness, tmp_path: Path) -> None:
     north, institute = create_clinic_and_institute(here)
     institute.make("released")
     # No pattern of the study matches it, and the institute owns it.
@@ -112,7 +112,7 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: StudyHarness, tm
     assert "The coalition is unavailable" not in str(findings(north, "in study"))
 
 
-def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here: StudyHarness) -> None:
+def test_unavailable_first_coalition_blocks_all_steps_only_if_scope_is_unknown(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
     here.create_coalition("second", [north], build_policy_toml({"*/two": "two"}))
@@ -129,7 +129,7 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
 
 
 @pytest.mark.parametrize("is_store", [True, False])
-def test_a_coalition_that_fails_is_closed(
+def test_runtime_failure_disables_only_affected_coalition(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
 ) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
@@ -157,7 +157,7 @@ def test_a_coalition_that_fails_is_closed(
     assert north.step("secret_patients").outcome == "execute"
 
 
-def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_coalition(
+def test_expired_certificate_blocks_one_coalition_and_one_command_renews_all(
     here: StudyHarness,
 ) -> None:
     north, _ = create_clinic_and_institute(here)
@@ -185,7 +185,7 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
     assert north.step("released").outcome == "execute"
 
 
-def test_a_dismissal_is_told_while_the_node_runs(here: StudyHarness) -> None:
+def test_running_node_reports_its_dismissal(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here)
     file = here.place / "leave.toml"
     institute.comity("coalition", "dismiss", NORTH, "--out", file)

@@ -27,7 +27,7 @@ from web_ui_actions import approve_open_intent, import_key, navigate_to, open_in
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-def test_a_request_of_another_coalition_is_not_missed(here: StudyHarness, *, thorough: bool) -> None:
+def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness, *, thorough: bool) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     settings, address = north.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(settings, replace(read_config(settings), page_listen=address), replace=True)

@@ -79,7 +79,7 @@ def alone(here: StudyHarness, rules: str) -> StudyMember:
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_nobody_admits_old_versions_or_what_was_made_from_them(
+def test_all_members_refuse_outdated_versions_and_their_descendants(
     here: StudyHarness, *, is_shared: bool
 ) -> None:
     """The rule is for the shared table itself, which has a twin; or for an internal one, which crosses."""
@@ -128,7 +128,7 @@ def test_nobody_admits_old_versions_or_what_was_made_from_them(
         ("only_listed", ["a", "ab", "abc", "ac"], [False, True, True]),
     ],
 )
-def test_only_a_change_that_excludes_somebody_counts(
+def test_only_list_changes_that_exclude_someone_outdate_versions(
     here: StudyHarness, code: str, lists: list[str], old: list[bool]
 ) -> None:
     north, made = alone(here, rule(code) + rule(code, None, "internal")), []
@@ -141,7 +141,9 @@ def test_only_a_change_that_excludes_somebody_counts(
     assert not is_old(north, internal)
 
 
-def test_the_period_ends_while_the_node_is_down(here: StudyHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_withdrawal_period_expires_while_node_is_down(
+    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def restart_after(days: float) -> None:
         north.stop()
         now = SystemClock.get_precise_time
@@ -163,7 +165,7 @@ def test_the_period_ends_while_the_node_is_down(here: StudyHarness, monkeypatch:
     assert (is_old(north, first), is_old(north, second)) == (False, True)
 
 
-def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: StudyHarness) -> None:
+def test_rollback_skips_outdated_versions_and_mistaken_report_is_reversible(here: StudyHarness) -> None:
     north = alone(here, rule("only_listed"))
     record(north, "people", people="a")
     old = record(north, "released")
@@ -190,7 +192,7 @@ def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: S
     wait_until_truthy(lambda: why_not(north, "appended") == ["out_of_date"])
 
 
-def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: StudyHarness) -> None:
+def test_restored_node_outdates_versions_missing_from_its_backup(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, rule())
     record(north, "people", people="a")
     file = back_up_node(north)
@@ -207,7 +209,7 @@ def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: StudyHar
     wait_until_truthy(lambda: why_not(institute, "pooled") == ["out_of_date"])
 
 
-def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: StudyHarness) -> None:
+def test_older_edition_coalition_is_refused_data_with_withdrawal_period(here: StudyHarness) -> None:
     north, institute = alone(here, rule() + rule(asset="cohort")), here.member(INSTITUTE)
     with use_founding_edition(Edition.THIRD):
         here.create_coalition("study", [north, institute], STUDY_POLICY)
@@ -224,7 +226,7 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: StudyH
 
 
 @pytest.mark.parametrize("is_pruned_first", [False, True])
-def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
+def test_withdrawal_reaches_alliance_regardless_of_when_region_prunes(
     here: StudyHarness, *, is_pruned_first: bool
 ) -> None:
     """The region cannot know that a result above still descends from its old versions."""
@@ -258,7 +260,7 @@ def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
 
 
 @pytest.mark.quick
-def test_a_tainted_version_that_goes_out_of_date_is_not_called_valid(here: StudyHarness) -> None:
+def test_why_does_not_report_tainted_outdated_version_as_valid(here: StudyHarness) -> None:
     north = alone(here, rule(asset="cohort"))
     record(north, "people", people="a")
     record(north, "cohort")

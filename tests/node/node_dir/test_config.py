@@ -57,7 +57,7 @@ def parse_config(text: str | bytes, source: str = "node.toml") -> Config:
     return config_in(parse_toml(text, CONFIG_BYTES_MAX, source))
 
 
-def test_the_least_that_a_node_has_to_say() -> None:
+def test_minimal_config_uses_defaults() -> None:
     config = parse_config(LEAST)
     assert config == Config(member=MEMBER, node=NODE)
     assert config.get_store_path(Path("/home")) == Path("/home/store.sqlite3")
@@ -69,7 +69,7 @@ def test_the_least_that_a_node_has_to_say() -> None:
     )
 
 
-def test_everything_that_a_node_can_say() -> None:
+def test_parses_config_with_every_setting() -> None:
     text = f"""
 member = '{MEMBER}'
 node = '{NODE}'
@@ -98,7 +98,7 @@ monitor = "https://witness.example/out"
 
 
 @pytest.mark.parametrize("config", [Config(member=MEMBER, node=NODE), FULL])
-def test_what_is_written_is_read(tmp_path: Path, config: Config) -> None:
+def test_config_round_trips_through_file(tmp_path: Path, config: Config) -> None:
     path = tmp_path / "node.toml"
     write_config(path, config)
     assert read_config(path) == config
@@ -123,11 +123,11 @@ def test_what_is_written_is_read(tmp_path: Path, config: Config) -> None:
         purpose=st.from_regex(r"([a-z][a-z0-9_]{0,63})?", fullmatch=True),
     )
 )
-def test_whatever_is_written_is_read(config: Config) -> None:
+def test_arbitrary_config_round_trips(config: Config) -> None:
     assert parse_config(format_config(config)) == config
 
 
-def test_a_newcomer_finds_every_key_explained() -> None:
+def test_generated_config_documents_every_key() -> None:
     lines = format_config(Config(member=MEMBER, node=NODE)).splitlines()
     assert not any("default_s" in line for line in lines)
     sections = ("wait", "page", "login", "notify", "openlineage", "workers", "agents", "results", "witness")
@@ -155,7 +155,7 @@ def test_a_newcomer_finds_every_key_explained() -> None:
 
 
 @pytest.mark.parametrize("url", ["https://a:s3cret@b.example", "http://b.example/s3cret", "b.example/s3cret"])
-def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
+def test_error_does_not_leak_secret_in_url(url: str) -> None:
     with pytest.raises(ConfigError, match=r"^node.toml:5: witness.outside\[0].url: ") as caught:
         parse_config(LEAST + NAMED.replace("https://witness.example", url))
     assert "s3cret" not in str(caught.value)
@@ -266,13 +266,13 @@ def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
         ("#" * 70_000, "my.toml: the file is larger than 65536 bytes"),
     ],
 )
-def test_a_mistake_is_named_with_file_line_and_key(text: str, message: str) -> None:
+def test_error_reports_file_line_and_key(text: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_config(text, "my.toml")
     assert str(caught.value).startswith(message)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"node.toml could not be read: No such file"):
         read_config(tmp_path / "node.toml")
 
@@ -294,12 +294,12 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         {"peers": None},
     ],
 )
-def test_settings_are_checked_when_they_are_made(change: dict[str, Any]) -> None:
+def test_settings_are_validated_on_construction(change: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(change))):
         dataclasses.replace(FULL, **change)
 
 
-def test_peers_cannot_be_changed_behind_the_nodes_back() -> None:
+def test_config_copies_peers_mapping() -> None:
     peers = {SOUTH: ("/ip4/192.0.2.7/tcp/1",)}
     config = dataclasses.replace(FULL, peers=peers)
     peers.clear()
@@ -308,7 +308,7 @@ def test_peers_cannot_be_changed_behind_the_nodes_back() -> None:
 
 @pytest.mark.slow
 @given(st.text(max_size=200))
-def test_any_text_is_settings_or_a_config_error(text: str) -> None:
+def test_arbitrary_text_raises_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_config(text)
 
@@ -327,7 +327,7 @@ def test_any_text_is_settings_or_a_config_error(text: str) -> None:
         ("/dns6/a.example/tcp/4001", "/dns6/a.example/tcp/4001"),
     ],
 )
-def test_an_address_is_written_in_one_way(text: str, address: str) -> None:
+def test_addresses_are_normalized_to_canonical_form(text: str, address: str) -> None:
     assert parse_dial_address(text) == address
     assert parse_dial_address(address) == address
     assert parse_listen_address(text) == address
@@ -358,7 +358,7 @@ def test_an_address_is_written_in_one_way(text: str, address: str) -> None:
         "127.0.0.1:\u0661",
     ],
 )
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_rejects_invalid_address(text: str) -> None:
     with pytest.raises(ValueError, match=r"address|host|port"):
         parse_listen_address(text)
 
@@ -372,13 +372,13 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         ("https://[::1]:8443", "https://[::1]:8443"),
     ],
 )
-def test_the_address_of_the_page_is_its_origin(text: str, origin: str) -> None:
+def test_web_ui_address_is_normalized_to_origin(text: str, origin: str) -> None:
     """Browsers name it so, and it is compared with what they say."""
     page = f'[page]\nlisten = "127.0.0.1:8410"\naddress = "{text}"\n'
     assert parse_config(LEAST + page).page_address == origin
 
 
-def test_nobody_dials_port_0() -> None:
+def test_port_0_is_valid_for_listening_but_not_dialing() -> None:
     assert parse_listen_address("127.0.0.1:0") == "/ip4/127.0.0.1/tcp/0"
     with pytest.raises(ValueError, match="port 0"):
         parse_dial_address("127.0.0.1:0")

@@ -38,7 +38,7 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("passphrase", [None, PASSPHRASE])
-def test_a_key_comes_back_as_it_was_made(path: Path, passphrase: bytes | None) -> None:
+def test_key_round_trips_through_file(path: Path, passphrase: bytes | None) -> None:
     made = create_key(path, passphrase=passphrase)
     loaded = load_key(path, passphrase=passphrase)
     assert (loaded.key_id, loaded.public_key) == (made.key_id, made.public_key)
@@ -48,7 +48,7 @@ def test_a_key_comes_back_as_it_was_made(path: Path, passphrase: bytes | None) -
     assert stat.S_IMODE(get_public_key_path(path).stat().st_mode) == 0o644
 
 
-def test_a_given_seed_is_kept(path: Path) -> None:
+def test_key_is_created_from_given_32_byte_seed(path: Path) -> None:
     key = create_key(path, seed=SEED)
     assert key.key_id == SigningKey.from_seed(SEED).key_id
     assert load_seed(path) == SEED
@@ -57,7 +57,7 @@ def test_a_given_seed_is_kept(path: Path) -> None:
             create_key(path.with_name("other.pem"), seed=wrong)
 
 
-def test_the_file_is_read_by_any_other_program_too(path: Path) -> None:
+def test_key_file_is_standard_pkcs8_pem(path: Path) -> None:
     """PKCS#8 in PEM, as RFC 8410 section 7 shows it for Ed25519."""
     create_key(path, seed=SEED)
     key = ed25519.Ed25519PrivateKey.from_private_bytes(SEED)
@@ -68,7 +68,7 @@ def test_the_file_is_read_by_any_other_program_too(path: Path) -> None:
     assert stated["key_id"] == SigningKey.from_seed(SEED).key_id.hex()
 
 
-def test_an_encrypted_file_holds_no_secret_in_the_clear(path: Path) -> None:
+def test_passphrase_encrypts_key_file_and_allows_loose_permissions(path: Path) -> None:
     create_key(path, passphrase=PASSPHRASE, seed=SEED)
     assert b"ENCRYPTED" in path.read_bytes()
     path.chmod(0o644)
@@ -76,14 +76,14 @@ def test_an_encrypted_file_holds_no_secret_in_the_clear(path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o666])
-def test_a_key_in_the_clear_that_others_reach_is_refused(path: Path, mode: int) -> None:
+def test_rejects_unencrypted_key_accessible_to_others(path: Path, mode: int) -> None:
     create_key(path)
     path.chmod(mode)
     with pytest.raises(ConfigError, match=f"chmod 600 {path}"):
         load_key(path)
 
 
-def test_no_key_is_ever_overwritten(path: Path) -> None:
+def test_existing_key_is_never_overwritten(path: Path) -> None:
     first = create_key(path)
     with pytest.raises(ConfigError, match="never overwrites a key"):
         create_key(path)
@@ -91,25 +91,25 @@ def test_no_key_is_ever_overwritten(path: Path) -> None:
 
 
 @pytest.mark.parametrize("passphrase", [None, b"", b"wrong horse"])
-def test_a_wrong_or_missing_passphrase_is_told(path: Path, passphrase: bytes | None) -> None:
+def test_wrong_or_missing_passphrase_raises_config_error(path: Path, passphrase: bytes | None) -> None:
     create_key(path, passphrase=PASSPHRASE)
     with pytest.raises(ConfigError, match="passphrase"):
         load_key(path, passphrase=passphrase)
 
 
 @pytest.mark.parametrize("passphrase", [b"", b"x" * 1_024])
-def test_a_passphrase_that_protects_nothing_or_is_too_long_is_refused(path: Path, passphrase: bytes) -> None:
+def test_rejects_empty_or_overlong_passphrase(path: Path, passphrase: bytes) -> None:
     with pytest.raises(ConfigError, match="passphrase"):
         create_key(path, passphrase=passphrase)
     assert not path.exists()
 
 
-def test_a_passphrase_for_a_key_in_the_clear_is_not_needed(path: Path) -> None:
+def test_passphrase_is_ignored_for_unencrypted_key(path: Path) -> None:
     made = create_key(path)
     assert load_key(path, passphrase=PASSPHRASE).key_id == made.key_id
 
 
-def test_other_files_are_not_keys(path: Path) -> None:
+def test_rejects_files_that_are_not_ed25519_private_keys(path: Path) -> None:
     other = ec.generate_private_key(ec.SECP256R1())
     public = ed25519.Ed25519PrivateKey.from_private_bytes(SEED).public_key()
     contents = [
@@ -129,7 +129,7 @@ def test_other_files_are_not_keys(path: Path) -> None:
         load_key(path.with_name("absent.pem"))
 
 
-def test_a_stolen_secret_is_in_no_message(path: Path) -> None:
+def test_repr_and_errors_do_not_leak_seed_or_passphrase(path: Path) -> None:
     """Neither repr nor any error, with all that it says of its causes, holds seed or passphrase."""
     create_key(path, passphrase=PASSPHRASE, seed=SEED)
     said = [repr(load_key(path, passphrase=PASSPHRASE)), str(load_key(path, passphrase=PASSPHRASE))]
@@ -147,7 +147,7 @@ def test_a_stolen_secret_is_in_no_message(path: Path) -> None:
 # The public companion
 
 
-def test_a_companion_of_another_key_is_told(path: Path) -> None:
+def test_rejects_public_key_file_of_different_key(path: Path) -> None:
     create_key(path)
     write_public_key_file(path, SigningKey.from_seed(SEED).public_key)
     with pytest.raises(ConfigError, match=r"node.pub.json doesn't match the private key node.pem"):
@@ -168,7 +168,9 @@ def test_a_companion_of_another_key_is_told(path: Path) -> None:
         ({"suite": None}, "not a valid public key file"),
     ],
 )
-def test_a_companion_that_is_wrong_is_told(path: Path, change: dict[str, object], problem: str) -> None:
+def test_rejects_public_key_file_with_invalid_field(
+    path: Path, change: dict[str, object], problem: str
+) -> None:
     create_key(path)
     stated = json.loads(get_public_key_path(path).read_text())
     get_public_key_path(path).write_text(json.dumps({**stated, **change}))
@@ -177,7 +179,7 @@ def test_a_companion_that_is_wrong_is_told(path: Path, change: dict[str, object]
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", "null", "[" * 10_000])
-def test_a_companion_that_is_none_is_told(path: Path, text: str) -> None:
+def test_rejects_malformed_public_key_file(path: Path, text: str) -> None:
     path.write_text(text)
     with pytest.raises(ConfigError, match="not a valid public key file"):
         load_public_key(path)

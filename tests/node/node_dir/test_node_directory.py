@@ -23,7 +23,7 @@ def mode_of(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_home_is_for_its_owner_alone(tmp_path: Path) -> None:
+def test_node_directory_is_accessible_only_to_owner(tmp_path: Path) -> None:
     home = NodeDirectory(tmp_path / "deep" / "home")
     home.create()
     home.create()
@@ -31,7 +31,7 @@ def test_a_home_is_for_its_owner_alone(tmp_path: Path) -> None:
         assert mode_of(folder) == 0o700
 
 
-def test_git_leaves_out_a_home_and_not_the_project_around_it(tmp_path: Path) -> None:
+def test_git_ignores_node_directory_but_not_surrounding_project(tmp_path: Path) -> None:
     def seen_by_git() -> list[str]:
         words = ["git", "-C", str(tmp_path), "status", "--porcelain", "--untracked-files=all"]
         return subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
@@ -44,7 +44,7 @@ def test_git_leaves_out_a_home_and_not_the_project_around_it(tmp_path: Path) -> 
         assert seen_by_git() == ["?? definitions.py"]
 
 
-def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) -> None:
+def test_directory_with_only_leftover_gitignore_counts_as_empty(tmp_path: Path) -> None:
     home = NodeDirectory(tmp_path / "node")
     home.create()
     assert not home.is_unused()
@@ -62,7 +62,7 @@ def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) ->
     ]
 
 
-def test_the_layout() -> None:
+def test_node_directory_has_expected_layout() -> None:
     home = NodeDirectory(Path("/h"))
     files = [home.config, home.store, home.socket, home.coalition, home.roots, home.governed, home.logs]
     files += [home.get_key_path(NODE_KEY), home.get_token_path("bridge")]
@@ -80,7 +80,7 @@ def test_the_layout() -> None:
 
 
 @pytest.mark.parametrize("folder", ["", "keys", "tokens"])
-def test_a_home_that_others_may_look_into_is_refused(tmp_path: Path, folder: str) -> None:
+def test_rejects_node_directory_readable_by_others(tmp_path: Path, folder: str) -> None:
     home = NodeDirectory(tmp_path / "home")
     home.create()
     open_folder = home.path / folder
@@ -90,12 +90,12 @@ def test_a_home_that_others_may_look_into_is_refused(tmp_path: Path, folder: str
             check()
 
 
-def test_a_home_that_is_missing_says_how_it_is_made(tmp_path: Path) -> None:
+def test_missing_node_directory_error_suggests_node_init(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="node init"):
         NodeDirectory(tmp_path / "absent").require_private()
 
 
-def test_a_home_too_deep_for_its_socket_is_refused_before_it_is_made(tmp_path: Path) -> None:
+def test_path_too_long_for_socket_is_rejected_before_creation(tmp_path: Path) -> None:
     length = SOCKET_BYTES_MAX - len(str(tmp_path)) - len("//node.sock")
     longest = NodeDirectory(tmp_path / ("x" * length))
     longest.create()
@@ -105,13 +105,13 @@ def test_a_home_too_deep_for_its_socket_is_refused_before_it_is_made(tmp_path: P
     assert [path.name for path in tmp_path.iterdir()] == [longest.path.name]
 
 
-def test_a_home_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+def test_failure_to_create_node_directory_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="Can't create the node directory"):
         NodeDirectory(tmp_path / "file" / "home").create()
 
 
-def test_the_home_is_the_one_named_then_the_environments_then_the_users(tmp_path: Path) -> None:
+def test_lookup_prefers_argument_then_environment_then_user_default(tmp_path: Path) -> None:
     environment = {"COMITY_HOME": str(tmp_path / "env")}
     assert find_node_directory(tmp_path / "given", environment).path == tmp_path / "given"
     assert find_node_directory(None, environment).path == tmp_path / "env"

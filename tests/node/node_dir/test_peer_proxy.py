@@ -65,9 +65,7 @@ def set_to(place: Path, port: int, password: str = PASSWORD) -> TcpConnector:
     )
 
 
-async def test_a_proxy_on_another_machine_is_not_asked_for_a_loopback_address(
-    north: TransportNode, tmp_path: Path
-) -> None:
+async def test_remote_proxy_is_not_used_for_loopback_address(north: TransportNode, tmp_path: Path) -> None:
     # The password file is missing, so an attempt through the proxy would fail before it connects.
     config = replace(CONFIG, proxy=f"http://{USER}@proxy.invalid:3128", proxy_password_file="missing")
     async with await build_peer_connector(tmp_path, config)("127.0.0.1", port_of(north)) as stream:
@@ -75,7 +73,7 @@ async def test_a_proxy_on_another_machine_is_not_asked_for_a_loopback_address(
 
 
 @pytest.mark.slow
-async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
+async def test_node_and_invitee_recover_when_proxy_drops_idle_connections(
     north: TransportNode, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     with run_tinyproxy(tmp_path, idle_s=1) as port:
@@ -94,7 +92,7 @@ async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
             assert await ask(b"again", timeout_s=DEADLINE_S) == b"again"
 
 
-async def test_a_refusal_of_the_proxy_is_explained(north: TransportNode, tmp_path: Path) -> None:
+async def test_proxy_refusal_error_explains_cause(north: TransportNode, tmp_path: Path) -> None:
     with run_tinyproxy(tmp_path, connect_ports=[port_of(north)]) as port:
         with pytest.raises(ProxyError, match=r"status 403 when connecting to 127.0.0.1:1: the proxy blocks"):
             await set_to(tmp_path, port)("127.0.0.1", 1)
@@ -125,7 +123,7 @@ async def test_a_refusal_of_the_proxy_is_explained(north: TransportNode, tmp_pat
     ],
     ids=["silent", "inspecting", "garbage", "endless", "echo"],
 )
-async def test_a_proxy_that_is_silent_or_talks_nonsense_is_named_and_not_quoted(
+async def test_silent_or_malformed_proxy_response_is_reported_without_password(
     answer: bytes, said: str, nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def serve(stream: trio.SocketStream) -> None:
@@ -152,7 +150,7 @@ class Names:
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
 
 
-async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_fails(
+async def test_environment_proxy_is_used_only_if_direct_connection_fails(
     north: TransportNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def reach(host: str) -> None:
@@ -185,7 +183,7 @@ async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_f
             await reach("far.example")
 
 
-def test_a_password_in_the_settings_is_refused_and_not_quoted(tmp_path: Path) -> None:
+def test_password_in_proxy_url_is_rejected_and_not_echoed(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(f'proxy = "http://{USER}:{PASSWORD}@127.0.0.1:3128"\n{format_config(CONFIG)}')
     with pytest.raises(ConfigError, match="put any password in `proxy_password_file`") as caught:
@@ -194,7 +192,7 @@ def test_a_password_in_the_settings_is_refused_and_not_quoted(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_restart(tmp_path: Path) -> None:
+async def test_wrong_proxy_password_is_reported_and_fix_needs_no_restart(tmp_path: Path) -> None:
     first, second = create_coalition(tmp_path, FOUR_MEMBERS[:2]).values()
     with run_tinyproxy(tmp_path) as port:
         async with open_node_group() as here:

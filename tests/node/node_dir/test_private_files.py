@@ -16,7 +16,7 @@ from comity.protocol.errors import ConfigError
 
 @pytest.mark.parametrize("umask", [0o000, 0o077])
 @pytest.mark.parametrize("mode", [OWNER_ONLY, WORLD_READABLE])
-def test_a_file_has_its_mode_whatever_the_umask(tmp_path: Path, umask: int, mode: int) -> None:
+def test_file_mode_is_independent_of_umask(tmp_path: Path, umask: int, mode: int) -> None:
     old = os.umask(umask)
     try:
         write_file(tmp_path / "f", b"x", mode=mode)
@@ -26,7 +26,7 @@ def test_a_file_has_its_mode_whatever_the_umask(tmp_path: Path, umask: int, mode
     assert read_file(tmp_path / "f", 1) == (b"x", mode == WORLD_READABLE)
 
 
-def test_a_file_is_replaced_unless_it_may_not_be(tmp_path: Path) -> None:
+def test_existing_file_is_overwritten_unless_replace_is_false(tmp_path: Path) -> None:
     path = tmp_path / "f"
     write_file(path, b"old", replace=False)
     write_file(path, b"new")
@@ -36,7 +36,7 @@ def test_a_file_is_replaced_unless_it_may_not_be(tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["f"]
 
 
-def test_reading_is_bounded_and_waits_for_nobody(tmp_path: Path) -> None:
+def test_read_enforces_size_limit_and_does_not_block_on_fifo(tmp_path: Path) -> None:
     write_file(tmp_path / "f", b"xxx")
     with pytest.raises(ConfigError, match="size limit of 2 bytes"):
         read_file(tmp_path / "f", 2)
@@ -83,7 +83,7 @@ for dies_at in range(1, 50):
 
 
 @pytest.mark.slow
-def test_whenever_a_writer_dies_the_file_is_the_old_one_or_the_new_one(tmp_path: Path) -> None:
+def test_write_is_atomic_when_writer_is_killed(tmp_path: Path) -> None:
     """Killed before each of its calls to the system in turn."""
     said = subprocess.run(
         [sys.executable, "-c", DYING, str(tmp_path / "f")], capture_output=True, text=True, check=True
@@ -94,6 +94,6 @@ def test_whenever_a_writer_dies_the_file_is_the_old_one_or_the_new_one(tmp_path:
     assert len(states) > 6
 
 
-def test_a_file_with_a_name_that_no_disk_takes_is_an_error_in_words(tmp_path: Path) -> None:
+def test_overlong_file_name_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="could not be written: File name too long"):
         write_file(tmp_path / ("x" * 300), b"x")

@@ -38,9 +38,7 @@ def token(place: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("suite", ["p256", "ed25519"])
-def test_a_token_signs_with_the_pin_of_a_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str
-) -> None:
+def test_token_signs_with_pin_from_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str) -> None:
     token(tmp_path, monkeypatch, suite)
     monkeypatch.setenv("COMITY_PIN", "the file comes first")
     (tmp_path / "pin").touch(0o600)
@@ -53,7 +51,7 @@ def test_a_token_signs_with_the_pin_of_a_file(
 
 
 @pytest.mark.slow
-def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_errors_explain_why_signing_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     address = token(tmp_path, monkeypatch)
     made = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
     assert "no matching token" in run_comity(*made, address.replace("=comity", "=other"), status=3).errors
@@ -86,7 +84,7 @@ def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.M
         "command:sign 'hidden?public-key=p.pem",
     ],
 )
-def test_a_wrong_address_is_not_repeated_and_makes_no_key(
+def test_invalid_key_address_is_not_echoed_and_creates_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -109,14 +107,14 @@ def test_a_wrong_address_is_not_repeated_and_makes_no_key(
         ("ed25519", "| base64 -w0 | sed s/^/vault:v12:/"),
     ],
 )
-def test_a_command_may_print_what_key_services_print(tmp_path: Path, suite: str, then: str) -> None:
+def test_accepts_signature_formats_of_common_key_services(tmp_path: Path, suite: str, then: str) -> None:
     device = SigningDevice(make_key_service(tmp_path / "service", suite, then).address)
     # Half of the signatures of openssl have a high s.
     for _ in range(6 if suite == "p256" else 1):
         assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
 
 
-def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
+def test_rejects_signature_from_different_key(tmp_path: Path) -> None:
     own, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
     (tmp_path / "shown.json").write_text(run_comity("key", "show", other.address, "--json").output)
     assert load_public_key(tmp_path / "shown.json") == load_public_key(other.place / "public.pem")
@@ -125,13 +123,13 @@ def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
     assert own.calls == 1
 
 
-def test_a_person_gets_no_credential_for_a_key_of_p256(tmp_path: Path) -> None:
+def test_p256_key_is_rejected_for_credential_holder(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="organization"):
         load_holder_key(make_key_service(tmp_path / "service").place / "public.pem")
 
 
 @pytest.mark.slow
-def test_a_command_that_hangs_is_ended_with_its_children(
+def test_hung_signing_command_is_killed_with_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     service, pipe = make_key_service(tmp_path / "service"), tmp_path / "pipe"
@@ -147,7 +145,7 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     assert capsys.readouterr().err == "comity: waiting up to 1 s for command:sh\n"
 
 
-def test_an_address_that_the_node_has_written_is_not_run(
+def test_unconfirmed_key_address_in_node_directory_is_not_executed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = make_key_service(tmp_path / "service")
@@ -166,7 +164,7 @@ def test_an_address_that_the_node_has_written_is_not_run(
         create_signing_context(home).load_organization_identity(None, None)
 
 
-def test_the_same_words_make_the_same_record_until_the_secret_is_lost(tmp_path: Path) -> None:
+def test_record_id_is_deterministic_until_salt_secret_is_lost(tmp_path: Path) -> None:
     home = create_member(
         tmp_path, "north.example", organization_key=make_key_service(tmp_path / "service").address
     )

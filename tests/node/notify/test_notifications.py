@@ -81,7 +81,7 @@ def events(teller: IntentChangeDetector, now: NotificationSnapshot) -> list[tupl
     return [(each.event, each.row["intent"]) for each in teller.detect_changes(now)]
 
 
-def test_what_waits_is_told_once_and_again_when_it_lacks_something_else() -> None:
+def test_waiting_intent_notifies_once_and_again_when_needs_change() -> None:
     teller = IntentChangeDetector()
     assert events(teller, look(row("a", "deferred", "approval"))) == [("waits", "a")]
     assert events(teller, look(row("a", "deferred", "approval"))) == []
@@ -95,7 +95,7 @@ def test_what_waits_is_told_once_and_again_when_it_lacks_something_else() -> Non
     assert events(teller, settled) == []
 
 
-def test_that_somebody_declined_is_told_once_and_another_reason_again() -> None:
+def test_decline_notifies_once_per_reason() -> None:
     def declined(*reasons: str) -> dict[str, Any]:
         causes = [
             {"code": "approval_declined", "message": f"declined by somebody: {each}"} for each in reasons
@@ -111,7 +111,7 @@ def test_that_somebody_declined_is_told_once_and_another_reason_again() -> None:
     assert events(teller, look(declined("late"))) == []
 
 
-def test_what_is_approved_elsewhere_is_forgotten_without_a_word() -> None:
+def test_intent_approved_elsewhere_is_dropped_without_notification() -> None:
     teller = IntentChangeDetector()
     events(teller, look(row("a")))
     assert len(teller.reported_intents) == 1
@@ -119,7 +119,7 @@ def test_what_is_approved_elsewhere_is_forgotten_without_a_word() -> None:
     assert len(teller.reported_intents) == 0
 
 
-def test_what_was_refused_before_the_node_began_is_not_told() -> None:
+def test_refusal_from_before_startup_sends_no_notification() -> None:
     teller = IntentChangeDetector()
     assert events(teller, look(refused={"old": row("old", "refused")})) == []
     both = {"old": row("old", "refused"), "new": row("new", "refused")}
@@ -127,7 +127,7 @@ def test_what_was_refused_before_the_node_began_is_not_told() -> None:
     assert events(teller, look(refused=both)) == []
 
 
-def test_what_waited_and_was_refused_is_told_as_decided_alone() -> None:
+def test_refusal_of_waiting_intent_sends_only_decided_event() -> None:
     teller = IntentChangeDetector()
     events(teller, look(row("a")))
     refused = row("a", "refused")
@@ -135,7 +135,7 @@ def test_what_waited_and_was_refused_is_told_as_decided_alone() -> None:
     assert events(teller, look(refused={"a": refused})) == []
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_notification_history_is_bounded() -> None:
     teller = IntentChangeDetector()
     teller.detect_changes(look(*(row(str(i)) for i in range(REMEMBERED_MAX + 5))))
     assert len(teller.reported_intents) == REMEMBERED_MAX
@@ -158,7 +158,7 @@ async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_told_is_signed() -> None:
+async def test_webhook_payload_has_hmac_signature() -> None:
     with run_receiver() as mine:
         await delivers(mine.url, "sent", events=[{"event": "waits"}])
         headers, body = mine.told.get(timeout=DEADLINE_S)
@@ -169,14 +169,14 @@ async def test_what_is_told_is_signed() -> None:
     assert json.loads(body) == {"event": "waits"}
 
 
-async def test_a_receiver_that_is_down_is_told_later(quick: None) -> None:
+async def test_webhook_retries_when_receiver_is_unavailable(quick: None) -> None:
     with run_receiver(503, 429, 500) as mine:
         await delivers(mine.url, "sent")
         assert mine.asked == 4
 
 
 @pytest.mark.slow
-async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_webhook_honors_retry_after_up_to_limit(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.webhook.RETRY_AFTER_S_MAX", 0.3)
     began = time.monotonic()
     with run_receiver(429, 503, retry_after="86400") as mine:
@@ -184,7 +184,7 @@ async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: p
     assert time.monotonic() - began >= 0.6
 
 
-def test_when_a_receiver_wants_to_be_told_again() -> None:
+def test_parses_retry_after_header() -> None:
     soon = format_datetime(datetime.now(UTC) + timedelta(seconds=100), usegmt=True)
     assert 90 < parse_retry_after(soon) <= 100
     said = ["7", "0", "999999999", "", "soon", "-5", "Wed, 21 Oct 2015 07:28:00 GMT"]
@@ -192,7 +192,7 @@ def test_when_a_receiver_wants_to_be_told_again() -> None:
 
 
 @pytest.mark.slow
-async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> None:
+async def test_webhook_is_delivered_through_proxy(place: Path, quick: None) -> None:
     with (
         run_receiver(prepare=lambda server: enable_tls(server, place, "2001:db8::1")) as mine,
         run_proxy({"[2001:db8::1]:443": int(mine.url.rpartition(":")[2])}) as between,
@@ -209,7 +209,9 @@ async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> No
         await delivers("https://alerts.example", "failed")
 
 
-async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endless_responses_time_out_without_exhausting_threads(
+    quick: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
     with run_receiver(*[100] * THREADS_MAX) as mine:
@@ -217,7 +219,7 @@ async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: p
         assert mine.asked > THREADS_MAX
 
 
-async def test_who_refuses_is_not_asked_again(quick: None) -> None:
+async def test_client_error_or_redirect_is_not_retried(quick: None) -> None:
     with run_receiver(400, 302) as mine:
         await delivers(mine.url, "failed", "failed", "sent", events=range(3))
         assert mine.asked == 3
@@ -225,13 +227,13 @@ async def test_who_refuses_is_not_asked_again(quick: None) -> None:
 
 
 @pytest.mark.slow
-async def test_nobody_is_tried_for_ever(quick: None) -> None:
+async def test_webhook_gives_up_after_max_attempts(quick: None) -> None:
     with run_receiver(*[500] * ATTEMPTS_MAX) as mine:
         await delivers(mine.url, "failed")
         assert mine.asked == ATTEMPTS_MAX
 
 
-async def test_of_too_much_the_oldest_is_dropped() -> None:
+async def test_full_queue_drops_oldest_event() -> None:
     results: list[str] = []
     webhook = Webhook("http://127.0.0.1:9", b"", results.append)
     for number in range(QUEUE_MAX + 2):
@@ -240,7 +242,7 @@ async def test_of_too_much_the_oldest_is_dropped() -> None:
     assert webhook._queue[0] == ("", b"2")
 
 
-async def test_a_partner_that_asks_for_much_hides_nothing_of_anothers() -> None:
+async def test_flooding_partner_does_not_evict_other_members_events() -> None:
     webhook = Webhook("http://127.0.0.1:9", b"", lambda _: None)
     webhook.enqueue("own", NORTH)
     for number in range(3 * QUEUE_MAX):
@@ -261,7 +263,7 @@ def with_webhook(home: NodeDirectory, url: str) -> None:
 
 
 @pytest.mark.slow
-async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> None:
+async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) -> None:
     words = {"dpo": "An officer reads what leaves the clinic.", "never": "Nobody makes lists of patients."}
     homes = create_coalition(place, (NORTH, SOUTH), policy=build_policy_body(sentences=words))
     with run_receiver() as north_told, run_receiver() as south_told:
@@ -330,7 +332,7 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
 
 
 @pytest.mark.slow
-async def test_the_writer_is_told_what_was_taken_back_and_what_stands(place: Path) -> None:
+async def test_writer_is_notified_of_rollback_and_restored_version(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     with run_receiver() as mine:
         enable_web_ui(homes[NORTH])
@@ -346,7 +348,7 @@ async def test_the_writer_is_told_what_was_taken_back_and_what_stands(place: Pat
             assert said["page"].endswith(f"/#/why/{version['actuation']}")
 
 
-async def test_news_that_comes_during_a_look_ends_the_next_wait(
+async def test_change_during_poll_ends_next_wait(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     class Changing:
@@ -370,7 +372,7 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
 
 
 @pytest.mark.slow
-async def test_a_receiver_that_hangs_holds_up_nothing(place: Path) -> None:
+async def test_hung_receiver_does_not_block_steps_or_shutdown(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         with_webhook(homes[NORTH], f"http://127.0.0.1:{silent.getsockname()[1]}/")
@@ -387,7 +389,7 @@ async def test_a_receiver_that_hangs_holds_up_nothing(place: Path) -> None:
                 await north.shut_down()
 
 
-async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exception_in_notifier_does_not_stop_node(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     looked: list[str] = []
 
     def broken(name: str) -> Any:
@@ -428,7 +430,7 @@ async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: p
         "//alerts.example/",
     ],
 )
-def test_where_nobody_is_told(url: str) -> None:
+def test_rejects_invalid_webhook_url(url: str) -> None:
     with pytest.raises(ValueError, match=r"\S"):
         validate_webhook_url(url)
 
@@ -437,11 +439,11 @@ def test_where_nobody_is_told(url: str) -> None:
     "url",
     ["https://alerts.example/x?y=1", "http://127.0.0.1:8000/", "http://[::1]:8000", "http://localhost/a"],
 )
-def test_where_somebody_is_told(url: str) -> None:
+def test_accepts_https_and_loopback_webhook_urls(url: str) -> None:
     assert validate_webhook_url(url) == url
 
 
-def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) -> None:
+def test_exposed_short_or_missing_secret_prevents_startup(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     with_webhook(home, "https://alerts.example/")
     assert read_node_directory(home).notify_secret == SECRET

@@ -40,7 +40,9 @@ def news(node: VirtualTimeNode, teller: IntentChangeDetector) -> list[tuple[str,
 
 
 @pytest.mark.slow
-async def test_an_own_intent_that_was_held(autojump_clock: trio.testing.MockClock) -> None:
+async def test_notifies_when_own_held_intent_is_permitted_after_restart(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
         for name in (SOUTH, BOARD):
@@ -56,7 +58,7 @@ async def test_an_own_intent_that_was_held(autojump_clock: trio.testing.MockCloc
         nursery.cancel_scope.cancel()
 
 
-async def test_an_own_intent_that_ends_as_the_node_begins(
+async def test_notifies_when_own_intent_expires_at_startup(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = MemoryCoalition()
@@ -71,7 +73,9 @@ async def test_an_own_intent_that_ends_as_the_node_begins(
 
 
 @pytest.mark.slow
-async def test_a_partners_intent_that_wanted_an_approval(autojump_clock: trio.testing.MockClock) -> None:
+async def test_notifies_when_partner_withdraws_pending_intent_after_restart(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
         asked = await submit_and_wait(nodes[INSTITUTE], world, build_step_request("pooled"))
@@ -87,7 +91,9 @@ async def test_a_partners_intent_that_wanted_an_approval(autojump_clock: trio.te
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_refused_before_the_first_look_is_told(autojump_clock: trio.testing.MockClock) -> None:
+async def test_notifies_of_refusal_between_startup_and_first_poll(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
         await submit_and_wait(nodes[NORTH], world, build_step_request("forbidden/a"))

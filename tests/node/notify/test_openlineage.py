@@ -66,7 +66,7 @@ def whole(*assets: str) -> list[str]:
     return [f"{kind} plain/{asset}" for asset in assets for kind in ("START", "COMPLETE")]
 
 
-async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
+async def test_own_steps_are_sent_with_decision_details(place: Path) -> None:
     homes = create_coalition(
         place, (NORTH, SOUTH), policy=build_policy_body(sentences={"never": "Nobody makes lists."})
     )
@@ -107,7 +107,7 @@ async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Path) -> None:
+async def test_check_only_enforcement_reports_no_withheld_columns(place: Path) -> None:
     with run_receiver() as endpoint:
         async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
@@ -129,7 +129,7 @@ async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Pat
     assert said["columnsNotAllowed"] == get_governance_facet(begun)["columnsWithheld"] != []
 
 
-async def test_each_output_of_a_step_ends_once(place: Path) -> None:
+async def test_each_output_gets_exactly_one_terminal_event(place: Path) -> None:
     outputs = [*(OutputSpec("plain/a", key) for key in "wxyz"), OutputSpec("forbidden/a")]
     with run_receiver() as endpoint:
         async with run_connected_nodes(alone(place, endpoint.url)) as houses:
@@ -169,7 +169,7 @@ async def test_each_output_of_a_step_ends_once(place: Path) -> None:
     assert ends[3]["run"]["facets"]["errorMessage"]["message"] == "context_drifted"
 
 
-async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> None:
+async def test_location_names_dataset_but_is_not_stored_in_records(place: Path) -> None:
     table = ("postgres://warehouse:5432", "shop.public.orders")
     with run_receiver() as endpoint:
         async with run_connected_nodes(alone(place, endpoint.url)) as houses:
@@ -196,7 +196,7 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
     ]
 
 
-def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
+def test_location_saved_before_endpoint_setup_is_used_in_later_events() -> None:
     """With the first version's place, the edge to the output stays while the next run works and when it fails."""
     table = DatasetLocation("duckdb:///daten/Süd 2.duckdb", "a.b")
     with run_receiver() as endpoint, run_study_harness() as here:
@@ -220,7 +220,7 @@ def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     ] * 2
 
 
-def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
+def test_cross_coalition_input_in_preview_uses_preview_dataset_name() -> None:
     with run_receiver() as endpoint, run_study_harness() as here:
         north, _ = create_clinic_and_institute(here)
         north.stop()
@@ -233,7 +233,7 @@ def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
     assert {each["name"] for event in got for each in event["inputs"]} == {"preview/pr-1:patients"}
 
 
-async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
+async def test_preview_dataset_and_job_names_have_preview_prefix(place: Path) -> None:
     with run_receiver() as endpoint:
         async with run_connected_nodes(alone(place, endpoint.url)) as houses:
             house = houses[NORTH]
@@ -248,7 +248,7 @@ async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
     assert made["job"]["name"] == "preview/pr-1:plain/a"
 
 
-async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
+async def test_events_are_queued_in_store_while_endpoint_is_down(place: Path) -> None:
     homes = create_coalition(place, (NORTH,))
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
@@ -277,7 +277,7 @@ async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) 
 
 
 @pytest.mark.parametrize("statuses", [(400,), (403, 403, 403)])
-async def test_a_refused_event_does_not_block_the_others(
+async def test_rejected_event_does_not_block_later_events(
     place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"{SENDER}.REFUSALS_MAX", 3)
@@ -289,7 +289,7 @@ async def test_a_refused_event_does_not_block_the_others(
         assert endpoint.asked == 6 + len(statuses)
 
 
-async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pruned_records_are_skipped(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORD_BATCH_SIZE", 8)
     with run_receiver() as gone:
         homes = alone(place, gone.url)
@@ -333,7 +333,7 @@ def test_each_coalition_sends_its_own_decision() -> None:
 
 
 @pytest.mark.quick
-def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Path) -> None:
+def test_token_file_is_validated_and_restored_from_backup(place: Path) -> None:
     home = alone(place, "https://lineage.example/api", "secret-token")[NORTH]
     assert "secret-token" not in repr(read_node_directory(home))
     write_backup(home, place / "backup")

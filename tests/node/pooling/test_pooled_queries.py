@@ -59,7 +59,7 @@ def pooled(members):
     return table, institute.comity("pool", WARDS_SQL.format(table), "--proof", proof), proof
 
 
-def test_a_small_group_stays_and_the_count_is_a_range(pooled):
+def test_small_group_is_suppressed_and_count_becomes_range(pooled):
     east, icu = pooled[1]["rows"]
     assert (east["ward"], east["patients"], east["days"], east["sites"], east["exact"]) == (
         "east",
@@ -71,7 +71,7 @@ def test_a_small_group_stays_and_the_count_is_a_range(pooled):
     assert (icu["patients"], icu["patients_low"], icu["patients_high"], icu["exact"]) == (None, 30, 34, False)
 
 
-def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
+def test_site_sees_sent_and_withheld_aggregates(members, pooled):
     left, stayed = (
         members[2].says("offer", "--show", pooled[1]["question"][:8]).split("these aggregates are withheld")
     )
@@ -79,7 +79,7 @@ def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
 
 
 @pytest.mark.slow
-def test_the_records_tell_nothing_of_the_table(members, pooled):
+def test_records_leak_no_table_contents_or_size(members, pooled):
     records = members[0].list_records("study")
     versions = [
         decode_body(record, MaterializationRecord) for record in members[1].list_records("home", "actuation")
@@ -97,7 +97,7 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
     assert b"burns" not in pooled[2].read_bytes()
 
 
-def test_the_proof_and_a_fingerprint_are_enough(members, pooled):
+def test_proof_verifies_with_only_coalition_fingerprint(members, pooled):
     def verify(coalition):
         digits = members[1].comity("coalition", "roots", "--coalition", coalition)["fingerprint"]
         return command_line.run_comity(
@@ -114,7 +114,7 @@ def checked_proof(members, proof, *words, status=0):
     )
 
 
-def test_a_stranger_pools_the_answers_again(members, pooled):
+def test_third_party_recomputes_result_from_proof(members, pooled):
     verified = checked_proof(members, pooled[2], "--json").json
     assert (verified["level"], verified["sites"], verified["version"]) == (
         "re-judged",
@@ -148,7 +148,7 @@ def test_a_stranger_pools_the_answers_again(members, pooled):
         (lambda north, south: {"missing": (INSTITUTE,)}, "not queried"),
     ],
 )
-def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
+def test_tampered_proof_fails_verification(members, pooled, tmp_path, change, words):
     proof = decode_pooled_proof(pooled[2].read_bytes())
     (tmp_path / "proof").write_bytes(
         msgspec.structs.replace(proof, **change(*proof.answers.values())).to_bytes()
@@ -157,7 +157,7 @@ def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
 
 
 @pytest.mark.slow
-def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, tmp_path):
+def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled, tmp_path):
     place = {"home": members[0].home, "store": tmp_path}
     frame = comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", by_site=True, **place)
     assert frame.attrs["question"] == pooled[1]["question"]
@@ -166,13 +166,13 @@ def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, 
     assert members[0].version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
 
 
-def test_an_asset_that_no_policy_covers_would_lose_its_owners(members, pooled, tmp_path):
+def test_refuses_to_save_result_as_ungoverned_asset(members, pooled, tmp_path):
     with pytest.raises(comity.ConfigError, match="No policy is enforced"):
         comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
 
 
 @pytest.mark.slow
-def test_several_programs_pool_one_question_at_once(members, pooled):
+def test_concurrent_callers_of_same_query_get_separate_versions(members, pooled):
     with ThreadPoolExecutor() as threads:
         frames = threads.map(
             lambda _: comity.pool(WARDS_SQL.format(pooled[0]), home=members[0].home), range(3)
@@ -180,7 +180,7 @@ def test_several_programs_pool_one_question_at_once(members, pooled):
         assert len({frame.attrs["version"] for frame in frames}) == 3
 
 
-def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
+def test_pool_command_supports_sites_out_and_explain_options(members, pooled, tmp_path):
     institute, sql = members[0], WARDS_SQL.format(pooled[0])
     assert (
         institute.comity("pool", sql, "--sites", NORTH, "--out", tmp_path / "a.csv")["question"]
@@ -195,7 +195,7 @@ def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
     assert len(institute.list_records("study", "question")) == before
 
 
-def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypatch):
+def test_only_requesters_permitted_step_can_collect_site_response(members, pooled, monkeypatch):
     (institute, north, south), question = members, pooled[1]["question"]
     assert pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH)).file is None
     other = institute.step("unrelated").intent
@@ -215,7 +215,7 @@ def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypa
     assert pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH)).state == "declined"
 
 
-def test_a_site_compiles_the_question_itself(members, pooled):
+def test_site_validates_query_itself_and_declines_row_level_sql(members, pooled):
     question = pool_client.submit_query(
         members[0].bridge, PooledQueryRequest(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
     )
@@ -227,7 +227,7 @@ def test_a_site_compiles_the_question_itself(members, pooled):
     )
 
 
-def test_verify_calls_no_binned_median_exact(members, pooled, tmp_path):
+def test_verify_does_not_report_binned_median_as_exact(members, pooled, tmp_path):
     members[0].comity(
         "pool", f"SELECT median(days) FROM {pooled[0]} WHERE ward = 'east'", "--proof", tmp_path / "proof"
     )
@@ -235,7 +235,7 @@ def test_verify_calls_no_binned_median_exact(members, pooled, tmp_path):
     assert "2 of 2 no" in " ".join(shown.split())
 
 
-def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
+def test_offer_maps_mismatched_columns_and_values(members, table, tmp_path):
     institute, north, _ = members
     own = (
         build_visits_table(east=20)
@@ -266,7 +266,7 @@ def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_site_is_stricter_and_withdraws(members, table):
+def test_site_can_set_stricter_limits_and_withdraw_offer(members, table):
     institute, north, south = members
     offer_table(south, institute, table, build_visits_table(east=10))
     file = offer_table(
@@ -302,7 +302,7 @@ def test_a_site_is_stricter_and_withdraws(members, table):
 
 
 @pytest.mark.slow
-def test_an_answer_waits_for_its_officer(members, table):
+def test_site_response_waits_for_officer_approval(members, table):
     institute, north, south = members
     file = offer_table(north, institute, table, build_visits_table(east=40), "--approval", "officer")
     offer_table(south, institute, table, build_visits_table(east=20))
@@ -330,7 +330,7 @@ def test_an_answer_waits_for_its_officer(members, table):
 
 
 @pytest.mark.slow
-def test_a_decline_stands(members):
+def test_decline_persists_after_new_offer_and_reason_stays_private(members):
     institute, north, south = members
     file, sql = (
         offer_table(north, institute, "checked", build_visits_table(east=40)),
@@ -359,7 +359,7 @@ def test_a_decline_stands(members):
 
 
 @pytest.mark.slow
-def test_two_approved_answers_are_compared_when_they_leave(members, table):
+def test_differencing_check_applies_to_approved_responses_when_sent(members, table):
     institute, north, _ = members
     offer_table(north, institute, table, build_visits_table(east=60), "--approval", "officer")
     questions, person = (
@@ -376,7 +376,7 @@ def test_two_approved_answers_are_compared_when_they_leave(members, table):
 
 
 @pytest.mark.slow
-def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members, table):
+def test_aggregate_revealing_new_patient_is_withheld_until_officer_releases_it(members, table):
     institute, north, _ = members
     offer_table(north, institute, table, build_visits_table(east=40))
     sql = TOTAL_SQL.format(table)
@@ -398,7 +398,7 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
 
 
 @pytest.mark.slow
-def test_new_rows_wait_for_the_next_data_cut(members, table):
+def test_new_rows_are_excluded_until_next_data_cut(members, table):
     institute, north, _ = members
     file, sql = (
         offer_table(north, institute, table, build_visits_table(east=40).assign(age=None), "--cut"),
@@ -434,7 +434,7 @@ def test_new_rows_wait_for_the_next_data_cut(members, table):
 
 
 @pytest.mark.slow
-def test_a_site_hears_of_the_code_page_and_the_zone_and_can_name_others(members, tmp_path, monkeypatch):
+def test_offer_reports_assumed_encoding_and_time_zone_and_accepts_overrides(members, tmp_path, monkeypatch):
     (institute, north, _), file = members, tmp_path / "stays.csv"
     rows = [f"{n},Łódź,2023-12-31 {23 if n < 8 else 12}:30:00+00\n" for n in range(20)]
     file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")

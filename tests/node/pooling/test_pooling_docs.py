@@ -26,7 +26,7 @@ def run_script(page, member, monkeypatch):
     return runpy.run_path("script.py")
 
 
-def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
+def test_doc_examples_produce_documented_output(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (terms,), (rule,) = blocks("pool.md", "toml"), blocks("offer.md", "toml")
     at_home = build_policy_toml({"*/withdrawals": "internal"}, more=rule)

@@ -52,7 +52,7 @@ def withdraw(site, folder, count):
     run_source_step(comity.Asset("withdrawals", subject="patient_id"), table, home=site.home, store=folder)
 
 
-def test_the_rules_and_lists_of_a_site_hold(tmp_path):
+def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
     lines = 'drop = ["patient_id", "age"]\nwithout_listed = { patient_id = { list = "withdrawals", within_days = 0 } }'
     at_home = build_policy_toml({"*/visits": f"health\n{lines}", "*/withdrawals": "internal"})
     with run_study_harness() as here:
@@ -109,7 +109,7 @@ def test_the_rules_and_lists_of_a_site_hold(tmp_path):
         assert (f"{NORTH} has declined" in told, "not_wanted" in told) == (True, False)
 
 
-def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
+def test_sealed_asset_can_be_offered_and_aggregates_stay_encrypted(tmp_path):
     with run_study_harness() as here:
         at_home = 'sealed = ["health"]\n' + build_policy_toml(
             {"*/secret_stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
@@ -148,7 +148,7 @@ def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
         institute.comity("pool", WARDS_SQL.format("visits"), status=WAITS)
 
 
-def test_a_table_one_of_a_sealed_cut_keeps_to_lists_in_two_studies_and_after_a_restart(tmp_path):
+def test_sealed_cut_table_one_applies_filter_lists_across_studies_and_restart(tmp_path):
     def figures(asker, *options):
         result = asker.comity("pool", "--describe", "visits", "--wait", 30, *options)
         assert result["cuts"][NORTH] is not None
@@ -190,7 +190,7 @@ def test_a_table_one_of_a_sealed_cut_keeps_to_lists_in_two_studies_and_after_a_r
         assert [name for name, data in stored.items() if b"ology" in data] == []
 
 
-def test_two_studies_share_a_memory_and_learn_nothing_of_each_other():
+def test_two_studies_share_disclosure_history_but_not_records():
     with run_study_harness() as here:
         institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"))
         east = here.member(EAST)
@@ -215,7 +215,7 @@ def runners_of(site):
             yield int(process.name)
 
 
-def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
+def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path):
     with run_study_harness() as here:
         members = institute, north, south, east = [
             here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)

@@ -28,7 +28,7 @@ POLICY = build_pooling_policy("visits").replace("9] }", "9], edges = [7] }")
 
 
 @pytest.mark.slow
-def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
+def test_single_approval_and_proof_cover_table_one(tmp_path):
     with run_study_harness() as here:
         institute, north, south = create_pooling_study(here, POLICY)
         offer_table(
@@ -74,7 +74,7 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
         assert list(comity.pool(sql, asset="shares", **place).share) == [0.6, 0.4]
 
 
-def test_edges_are_named_in_words_and_need_the_sixth_edition(tmp_path):
+def test_edges_are_described_validated_and_require_sixth_edition(tmp_path):
     def written(text):
         Path(tmp_path / "policy.toml").write_text(text.replace('rules = "policy.cedar"', ""))
         return read_policy(tmp_path / "policy.toml")

@@ -83,7 +83,7 @@ def work() -> Work:
     return Work()
 
 
-def test_records_are_found_while_their_body_is_held(store: Store, work: Work) -> None:
+def test_records_are_indexed_only_when_body_is_stored(store: Store, work: Work) -> None:
     store.put(replace(record, body_bytes=None) for record in reversed(work.records))
     assert work.found_in(store) == NOTHING
     with pytest.raises(KeyError), store.open_batch():  # noqa: PT012  the batch fails after its write
@@ -100,7 +100,7 @@ def test_records_are_found_while_their_body_is_held(store: Store, work: Work) ->
     )
 
 
-def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
+def test_saving_row_replaces_row_with_same_key(store: Store) -> None:
     rows = [state_rows.DatasetRow("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
     for row in rows:
         store.save(row)
@@ -115,7 +115,7 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
 
 
 @pytest.mark.mostly_slow(2)
-def test_nothing_is_forgotten_behind_newer_intents(
+def test_old_intents_are_found_despite_many_newer_intents(
     store: Store, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.views.paging.SCANNED_MAX", 3)
@@ -144,7 +144,7 @@ def test_nothing_is_forgotten_behind_newer_intents(
     assert [row["intent"] for page in pages for row in page.rows] == [each.id.hex() for each in daily[::-1]]
 
 
-def test_a_step_that_reads_its_own_asset_has_a_result() -> None:
+def test_step_reading_its_own_asset_counts_as_use_with_result() -> None:
     world = MemoryCoalition()
     north, core = world[NORTH], create_standalone_core(world, NORTH)
     first = north.record_materialization(obtain_permit(world, north.intent("plain/a")))
@@ -160,7 +160,7 @@ def test_a_step_that_reads_its_own_asset_has_a_result() -> None:
     assert (use["asset"], use["steps"], use["without_result"]) == (A, 1, 0)
 
 
-def test_a_staged_result_is_no_use_of_its_own_asset(work: Work) -> None:
+def test_staged_result_does_not_count_as_use_of_its_asset(work: Work) -> None:
     core = create_standalone_core(work.world, NORTH)
     header = msgspec.structs.replace(work.b.header, outcome="staged")
     core.store.put([*work.records, sign_record(header, work.b.body_bytes, work.world[NORTH].node.signer)])
@@ -203,7 +203,7 @@ def older(tmp_path: Path, work: Work) -> Path:
     return path
 
 
-def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> None:
+def test_upgrade_migrates_rows_to_dedicated_tables(older: Path, work: Work) -> None:
     coalition = work.coalition
     with closing(Store(older)) as store:
         assert work.found_in(store) == work.all()
@@ -239,7 +239,7 @@ def dump(path: Path) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work) -> None:
+def test_kill_during_upgrade_leaves_old_store_intact(older: Path, work: Work) -> None:
     before = dump(older)
     # With so small a cache, changed pages have reached the disk when the process is killed.
     code = (
@@ -253,7 +253,7 @@ def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work
         assert work.found_in(store) == work.all()
 
 
-def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> None:
+def test_corrupt_row_aborts_upgrade_without_changes(older: Path) -> None:
     execute_sql(older, "UPDATE cursors SET incarnation = x'7b' WHERE peer = 'openlineage sent'")
     before = dump(older)
     with pytest.raises(StoreError, match=r"'openlineage sent'.* is corrupted"):
@@ -261,9 +261,7 @@ def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> No
     assert dump(older) == before
 
 
-def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
-    older: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_upgrade_reports_progress_to_log_and_systemd(older: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.store.upgrade.PROGRESS_INTERVAL_S", 0)
     with create_short_temp_dir() as place, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(place / "notify"))

@@ -13,7 +13,7 @@ from comity.node.store.rows import Head
 pytestmark = pytest.mark.slow
 
 
-def test_no_head_and_no_asset_is_left_out(tmp_path: Path) -> None:
+def test_lists_all_heads_and_assets_with_many_partitions(tmp_path: Path) -> None:
     coalition, names = bytes(32), [f"a.example/{number:03}" for number in range(100)]
     with closing(Store(tmp_path / "store.sqlite3")) as store:
         with store.open_batch():

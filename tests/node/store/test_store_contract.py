@@ -51,7 +51,7 @@ def without_body(record: SignedRecord) -> SignedRecord:
 # Records
 
 
-def test_records_come_back_as_they_were_signed(store: Store) -> None:
+def test_signed_records_round_trip_unchanged(store: Store) -> None:
     records = [
         build_dummy_record("vote", "a", subject=[X]),
         build_dummy_record("credential", "b"),
@@ -62,7 +62,7 @@ def test_records_come_back_as_they_were_signed(store: Store) -> None:
     assert store.get(ids(records)) == records
 
 
-def test_get_answers_in_the_order_asked_for_and_leaves_out_what_is_not_held(store: Store) -> None:
+def test_get_preserves_request_order_and_skips_missing_ids(store: Store) -> None:
     first, second, absent = (
         build_dummy_record("vote", "1"),
         build_dummy_record("vote", "2"),
@@ -73,7 +73,7 @@ def test_get_answers_in_the_order_asked_for_and_leaves_out_what_is_not_held(stor
     assert store.find_existing_ids([second.id, absent.id, first.id]) == {first.id, second.id}
 
 
-def test_putting_twice_is_putting_once(store: Store) -> None:
+def test_put_is_idempotent(store: Store) -> None:
     record, other = build_dummy_record("credential", "1", subject=[X]), build_dummy_record("credential", "2")
     assert store.put([record]) == (record.id,)
     assert store.put([record, other, other]) == (other.id,)
@@ -81,7 +81,7 @@ def test_putting_twice_is_putting_once(store: Store) -> None:
     assert store.read_feed_page(COALITION, 0, records_max=9, bytes_max=10_000).records == (record, other)
 
 
-def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> None:
+def test_own_records_and_control_changes_become_log_leaves_once(store: Store) -> None:
     other = SigningKey.from_seed(b"\x09" * 32)
     store.node_keys = frozenset({KEY.key_id})
     sent_back, submitted = build_dummy_record("vote"), build_dummy_record("credential", key=other)
@@ -100,14 +100,14 @@ def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> 
     )
 
 
-def test_a_batch_that_fails_leaves_no_gap_between_leaves(store: Store) -> None:
+def test_failed_batch_leaves_no_gap_between_log_leaves(store: Store) -> None:
     with failing_batch(store):
         store.put([build_dummy_record("vote", "1")], own=True)
     store.put([build_dummy_record("vote", "2")], own=True)
     assert (store.count_leaves(), store.read_leaves(0, 1)) == (1, [build_dummy_record("vote", "2").id])
 
 
-def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
+def test_rows_with_key_prefix_are_ordered_and_unique(store: Store) -> None:
     b, a, newer = (
         CosignedCheckpointRow("n", origin, size, 9, b"note")
         for origin, size in (("b", 1), ("a", 1), ("b", 2))
@@ -120,7 +120,7 @@ def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
     ) == ([a, newer], [newer])
 
 
-def test_the_first_copy_stays(store: Store) -> None:
+def test_later_copy_does_not_replace_stored_signatures(store: Store) -> None:
     record = build_dummy_record("credential", "1")
     copy = add_signature(record, SigningKey.from_seed(b"\x09" * 32))
     assert copy.id == record.id
@@ -129,14 +129,14 @@ def test_the_first_copy_stays(store: Store) -> None:
     assert store.get([record.id])[0].signatures == record.signatures
 
 
-def test_a_body_that_was_left_out_is_taken_from_a_later_copy(store: Store) -> None:
+def test_missing_body_is_filled_from_later_copy(store: Store) -> None:
     record = build_dummy_record("vote", "1")
     store.put([without_body(record)])
     assert store.put([record]) == ()
     assert store.get([record.id]) == [record]
 
 
-def test_ids_are_found_by_their_bounds(store: Store) -> None:
+def test_id_range_query_is_inclusive_and_limited(store: Store) -> None:
     records = sorted(
         (
             build_dummy_record("vote", "1"),
@@ -154,7 +154,7 @@ def test_ids_are_found_by_their_bounds(store: Store) -> None:
     assert store.list_ids_in_range(bytes(32), bytes(32), 9) == []
 
 
-def test_about_finds_by_subject_and_kind(store: Store) -> None:
+def test_subject_lookup_filters_by_subject_and_kind(store: Store) -> None:
     vote, permit, both = (
         build_dummy_record("vote", subject=[X]),
         build_dummy_record("permit", subject=[X]),
@@ -167,7 +167,7 @@ def test_about_finds_by_subject_and_kind(store: Store) -> None:
     assert store.find_by_subject(Y, "permit") == []
 
 
-def test_about_leaves_out_what_speaks_against_where_only_work_is_wanted(store: Store) -> None:
+def test_execution_only_subject_lookup_excludes_adverse_records(store: Store) -> None:
     """Anybody may publish much of it; it must not push out of the answer what is asked for."""
     vote, passed = (
         build_dummy_record("vote", subject=[X]),
@@ -180,7 +180,7 @@ def test_about_leaves_out_what_speaks_against_where_only_work_is_wanted(store: S
     assert len(store.find_by_subject(X)) == 12
 
 
-def test_answers_do_not_depend_on_the_order_of_arrival(store: Store) -> None:
+def test_query_results_are_independent_of_insertion_order(store: Store) -> None:
     records = [build_dummy_record("vote", str(i), subject=[X], at=1_000 + i % 3) for i in range(20)]
     random.Random(7).shuffle(records)
     store.put(records)
@@ -189,7 +189,7 @@ def test_answers_do_not_depend_on_the_order_of_arrival(store: Store) -> None:
     assert store.find_by_kind("vote") == newest
 
 
-def test_a_record_is_found_under_what_it_was_filed_under(store: Store) -> None:
+def test_record_is_found_under_additional_index_subject(store: Store) -> None:
     """Also under what no header can name, so that nobody else's record stands there."""
     filed, other = build_dummy_record("vote", "1", subject=[X]), build_dummy_record("vote", "2")
     under = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
@@ -205,7 +205,7 @@ def test_a_record_is_found_under_what_it_was_filed_under(store: Store) -> None:
     assert store.find_by_subject(later) == []
 
 
-def test_about_goes_on_behind_an_id(store: Store) -> None:
+def test_subject_lookup_paginates_after_id(store: Store) -> None:
     records = [build_dummy_record("vote", str(i), subject=[X]) for i in range(7)]
     store.put(records)
     pages = [store.find_by_subject(X, limit=3)]
@@ -215,7 +215,7 @@ def test_about_goes_on_behind_an_id(store: Store) -> None:
     assert ids(list(itertools.chain(*pages))) == sorted(ids(records))
 
 
-def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store) -> None:
+def test_records_of_kind_are_paginated_and_counted_before_cursor(store: Store) -> None:
     records = [build_dummy_record("permit", str(i), at=1_000 + i // 3) for i in range(9)]
     store.put([*records, build_dummy_record("refusal", at=1_001)])
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
@@ -233,7 +233,7 @@ def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store
 
 
 @pytest.mark.parametrize("kind", ["policy", "vote"])
-def test_of_kind_narrows_by_coalition_member_and_name(store: Store, kind: str) -> None:
+def test_kind_lookup_filters_by_coalition_member_and_name(store: Store, kind: str) -> None:
     plain = build_dummy_record(kind)
     named = build_dummy_record(kind, name="main", number=1)
     successor = build_dummy_record(kind, name="main", number=2)
@@ -256,7 +256,7 @@ def test_of_kind_narrows_by_coalition_member_and_name(store: Store, kind: str) -
 # The feed
 
 
-def test_the_feed_has_what_everyone_needs_and_nothing_else(store: Store) -> None:
+def test_feed_contains_only_governance_and_adverse_records(store: Store) -> None:
     credential = build_dummy_record("credential", "1")
     failed = build_dummy_record("observation", outcome="failed")
     passed = build_dummy_record("observation", outcome="passed")
@@ -267,7 +267,7 @@ def test_the_feed_has_what_everyone_needs_and_nothing_else(store: Store) -> None
     assert (page.next, page.end) == (3, 3)
 
 
-def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None:
+def test_feeds_are_isolated_per_coalition(store: Store) -> None:
     genesis = build_dummy_record("epoch", coalition=None)
     ours, theirs, successor = (
         build_dummy_record("policy"),
@@ -284,7 +284,7 @@ def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None
     assert [(page.next, page.end) for page in pages] == [(1, 1), (1, 1), (2, 2)]
 
 
-def test_the_feed_is_read_in_pages(store: Store) -> None:
+def test_feed_is_paginated(store: Store) -> None:
     records = [build_dummy_record("credential", str(i)) for i in range(5)]
     store.put(records)
     first = store.read_feed_page(COALITION, 0, records_max=2, bytes_max=100_000)
@@ -296,7 +296,7 @@ def test_the_feed_is_read_in_pages(store: Store) -> None:
     assert store.read_feed_page(COALITION, second.next, records_max=9, bytes_max=9).records == (late,)
 
 
-def test_a_page_of_the_feed_is_bounded_in_bytes_but_never_empty_in_vain(store: Store) -> None:
+def test_feed_page_respects_byte_limit_but_returns_at_least_one_record(store: Store) -> None:
     records = [build_dummy_record("credential", str(i) * 500) for i in range(4)]
     store.put(records)
     size = len(records[0].to_bytes())
@@ -305,19 +305,19 @@ def test_a_page_of_the_feed_is_bounded_in_bytes_but_never_empty_in_vain(store: S
     assert len(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=1).records) == 1
 
 
-def test_a_cursor_beyond_the_end_can_be_told(store: Store) -> None:
+def test_cursor_past_end_of_feed_is_detectable(store: Store) -> None:
     store.put([build_dummy_record("credential")])
     page = store.read_feed_page(COALITION, 50, records_max=9, bytes_max=9)
     assert (page.records, page.next, page.end) == ((), 50, 1)
 
 
-def test_an_empty_store_has_an_empty_feed_and_an_incarnation(store: Store) -> None:
+def test_new_store_has_empty_feed_and_incarnation_id(store: Store) -> None:
     page = store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9)
     assert (page.records, page.next, page.end) == ((), 0, 0)
     assert len(store.incarnation) == 16
 
 
-def test_cursors_are_kept_per_peer_and_coalition(store: Store) -> None:
+def test_cursors_are_stored_per_peer_and_coalition(store: Store) -> None:
     north, south = FeedCursor(b"n" * 16, 7), FeedCursor(b"s" * 16, 8)
     assert store.get_cursor("north", COALITION) is None
     store.set_cursor("north", COALITION, FeedCursor(b"o" * 16, 99))
@@ -330,7 +330,7 @@ def test_cursors_are_kept_per_peer_and_coalition(store: Store) -> None:
 # This node's own logs
 
 
-def test_own_logs_have_no_gap(store: Store) -> None:
+def test_own_logs_have_no_gaps(store: Store) -> None:
     votes = [build_dummy_record("vote", str(i)) for i in range(3)]
     revoked = build_dummy_record("revocation")
     elsewhere = build_dummy_record("vote", coalition=OTHER_COALITION)
@@ -345,7 +345,7 @@ def test_own_logs_have_no_gap(store: Store) -> None:
     assert store.get_own_log_size(OTHER_COALITION, "governance") == 0
 
 
-def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(store: Store) -> None:
+def test_own_record_first_received_from_peer_is_added_to_own_log(store: Store) -> None:
     record = build_dummy_record("vote")
     store.put([record])
     store.put([record], own=True)
@@ -353,7 +353,7 @@ def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(sto
     assert store.list_own_record_ids(COALITION, "execution") == [record.id]
 
 
-def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
+def test_failed_batch_leaves_no_gap_in_own_log_or_feed(store: Store) -> None:
     kept, lost, last = (
         build_dummy_record("credential", "kept"),
         build_dummy_record("credential", "lost"),
@@ -382,7 +382,7 @@ ONCE: dict[str, Once] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ONCE)
-def test_the_first_word_stands(store: Store, kind: str) -> None:
+def test_write_once_returns_first_stored_record(store: Store, kind: str) -> None:
     first, second = build_dummy_record(kind, "yes", subject=[X]), build_dummy_record(kind, "no", subject=[X])
     assert ONCE[kind](store, X, 5, first) is first
     assert ONCE[kind](store, X, 5, second) == first
@@ -392,7 +392,7 @@ def test_the_first_word_stands(store: Store, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ONCE)
-def test_another_round_intent_or_coalition_is_another_word(store: Store, kind: str) -> None:
+def test_write_once_is_scoped_to_round_intent_and_coalition(store: Store, kind: str) -> None:
     said = [
         build_dummy_record(kind, "1"),
         build_dummy_record(kind, "2"),
@@ -404,7 +404,7 @@ def test_another_round_intent_or_coalition_is_another_word(store: Store, kind: s
     assert store.get(ids(said)) == said
 
 
-def test_a_start_is_of_one_output(store: Store) -> None:
+def test_start_record_is_unique_per_output(store: Store) -> None:
     said = [build_dummy_record("start", str(i)) for i in range(3)]
     assert store.put_start_once(X, "a.example/b", "", 1, said[0]) is said[0]
     assert store.put_start_once(X, "a.example/b", "2026", 1, said[1]) is said[1]
@@ -412,20 +412,20 @@ def test_a_start_is_of_one_output(store: Store) -> None:
     assert store.put_start_once(X, "a.example/c", "", 1, said[0]) == said[2]
 
 
-def test_a_vote_and_an_ask_of_one_round_are_two_things(store: Store) -> None:
+def test_vote_and_vote_request_in_same_round_do_not_conflict(store: Store) -> None:
     ask, vote = build_dummy_record("ask"), build_dummy_record("vote")
     assert store.put_vote_request_once(X, 5, ask) is ask
     assert store.put_vote_once(X, 5, vote) is vote
 
 
 @pytest.mark.parametrize("kind", ONCE)
-def test_nothing_else_takes_the_place_of_a_vote_ask_or_start(store: Store, kind: str) -> None:
+def test_write_once_rejects_wrong_record_kind(store: Store, kind: str) -> None:
     with pytest.raises(LocalProtocolError, match="permit"):
         ONCE[kind](store, X, 5, build_dummy_record("permit"))
     assert store.find_by_kind("permit") == []
 
 
-def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
+def test_concurrent_threads_store_one_vote_per_round(store: Store) -> None:
     rounds = 30
     barrier = threading.Barrier(2, timeout=10)
     answers: dict[tuple[str, int], bytes] = {}
@@ -448,7 +448,7 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
 # Batches
 
 
-def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
+def test_failed_batch_rolls_back_all_writes(store: Store) -> None:
     with failing_batch(store):
         store.put([build_dummy_record("vote", "1", subject=[X])])
         store.put_vote_once(X, 5, build_dummy_record("vote", "2"))
@@ -470,7 +470,7 @@ def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
     assert store.put_vote_once(X, 5, other) is other
 
 
-def test_a_batch_sees_what_it_wrote(store: Store) -> None:
+def test_batch_reads_its_own_writes(store: Store) -> None:
     with store.open_batch(durable=True):
         store.put([build_dummy_record("vote", subject=[X])])
         assert len(store.find_by_subject(X)) == 1
@@ -479,7 +479,7 @@ def test_a_batch_sees_what_it_wrote(store: Store) -> None:
     assert len(store.find_by_subject(X)) == 1
 
 
-def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
+def test_failed_write_aborts_enclosing_batch(store: Store) -> None:
     def broken() -> Iterator[SignedRecord]:
         yield build_dummy_record("vote", "1")
         raise ZeroDivisionError
@@ -495,7 +495,7 @@ def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
     assert store.find_by_kind("vote") == []
 
 
-def test_nothing_in_a_batch_is_more_durable_than_the_batch(store: Store) -> None:
+def test_durable_write_is_rejected_in_non_durable_batch(store: Store) -> None:
     with pytest.raises(LocalProtocolError), store.open_batch():
         store.put_start_once(X, "a.example/b", "", 1, build_dummy_record("start"))
     assert store.find_by_kind("start") == []
@@ -509,7 +509,7 @@ def intent_row(intent: bytes, **fields: object) -> IntentRow:
     return dataclasses.replace(row, **fields)
 
 
-def test_an_intent_has_its_newest_state(store: Store) -> None:
+def test_intent_lookup_returns_latest_saved_state(store: Store) -> None:
     store.save_intent(intent_row(X))
     store.save_intent(intent_row(X, status="decided", state=b"", updated=1_005))
     store.save_intent(intent_row(Y))
@@ -517,7 +517,7 @@ def test_an_intent_has_its_newest_state(store: Store) -> None:
     assert store.get_intent(Z) is None
 
 
-def test_intents_are_found_by_what_is_given(store: Store) -> None:
+def test_intents_are_filtered_by_status_dedup_key_run_and_step(store: Store) -> None:
     rows = {
         X: intent_row(X, updated=1_003),
         Y: intent_row(Y, status="held", run="run-2", updated=1_001),
@@ -539,7 +539,7 @@ def test_intents_are_found_by_what_is_given(store: Store) -> None:
         store.list_intents(status=[str(i) for i in range(17)])
 
 
-def test_runs_are_found_by_what_they_wait_for(store: Store) -> None:
+def test_runs_are_found_by_id_and_wait_key(store: Store) -> None:
     late, early = RunRow("run-1", same=b"one", updated=7), RunRow("run-2", same=b"two", updated=6)
     beside = RunRow("run-1", X, state=b"begun", updated=9)
     for row in (early, dataclasses.replace(late, updated=1), late, beside):
@@ -551,7 +551,7 @@ def test_runs_are_found_by_what_they_wait_for(store: Store) -> None:
     assert (store.list_run_rows("run-1"), store.list_run_rows("run-3")) == ([late, beside], [])
 
 
-def test_a_run_is_forgotten_and_not_what_it_has_to_do_with_an_intent(store: Store) -> None:
+def test_deleting_run_preserves_its_intent_rows(store: Store) -> None:
     row, beside = RunRow("run-1", updated=1), RunRow("run-1", X, updated=1)
     store.save_run(row)
     store.save_run(beside)
@@ -567,7 +567,7 @@ def test_a_run_is_forgotten_and_not_what_it_has_to_do_with_an_intent(store: Stor
         )
 
 
-def test_a_head_only_rises(store: Store) -> None:
+def test_head_advances_only_to_higher_generation(store: Store) -> None:
     low, high = Head(COALITION, "a.example/b", "", 1, X), Head(COALITION, "a.example/b", "", 2, Y)
     rival = Head(COALITION, "a.example/b", "", 2, Z)
     assert store.advance_head(low) == low
@@ -600,7 +600,7 @@ def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
     assert store.list_domain_heads("a.exampl", first, limit=10) == []
 
 
-def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
+def test_withheld_values_are_stored_locally_and_never_in_records(store: Store) -> None:
     def kept(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[WithheldRow]:
         return [row for _, row in store.list_withheld(asset, skip=skip, limit=limit)]
 
@@ -625,7 +625,7 @@ def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
     assert kept() == [newer, most, other]
 
 
-def test_a_closed_store_does_nothing(store: Store) -> None:
+def test_closed_store_raises_on_use(store: Store) -> None:
     store.put([build_dummy_record("vote")])
     store.close()
     store.close()
@@ -643,14 +643,14 @@ def test_a_closed_store_does_nothing(store: Store) -> None:
             call()
 
 
-def test_a_store_is_not_closed_inside_of_a_batch(store: Store) -> None:
+def test_close_inside_batch_is_rejected(store: Store) -> None:
     with pytest.raises(LocalProtocolError, match=r"inside (of )?a batch"), store.open_batch():
         store.close()
     store.put([build_dummy_record("vote")])
     assert len(store.find_by_kind("vote")) == 1
 
 
-def test_maintenance_changes_nothing(store: Store) -> None:
+def test_maintenance_preserves_records(store: Store) -> None:
     records = [build_dummy_record("credential", str(i)) for i in range(50)]
     store.put(records)
     store.checkpoint_wal()

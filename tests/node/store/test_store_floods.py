@@ -27,7 +27,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 
 
 @pytest.mark.slow
-def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
+def test_flooding_member_does_not_hide_other_members_records(store: Store) -> None:
     # The last of many by its id, behind more of somebody else's than one answer has.
     word = max(
         (build_dummy_record("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id
@@ -44,7 +44,7 @@ def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
     assert len(found) == QUERY_ROWS_MAX + 1
 
 
-def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store: Store) -> None:
+def test_subject_records_are_paginated_in_insertion_order(store: Store) -> None:
     records = [build_dummy_record("vote", str(n), subject=[X]) for n in range(5)]
     store.put([*records, build_dummy_record("vote", "of something else")])
     store.index_under_subject(b"longer than any id of a record", records[3].id)
@@ -58,9 +58,7 @@ def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store
     assert (found.at, found.header, found.body) == (1_000, records[3].header_bytes, records[3].body_bytes)
 
 
-def test_old_observations_are_forgotten_and_so_are_too_many(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_old_and_excess_observations_are_pruned(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [ObservationRow(f"a.example/{name}", "r", b"s", at) for name, at in (("c", 9), ("b", 8), ("a", 8))]
     older = ObservationRow("a.example/c", "q", b"s", 5)
     for row in (dataclasses.replace(rows[0], updated=1), *rows, older):
@@ -75,7 +73,7 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
     assert store.list_observations() == [rows[0]]
 
 
-def test_withheld_values_are_erased_in_time_and_their_number_stays(store: Store) -> None:
+def test_old_withheld_values_are_erased_but_counts_remain(store: Store) -> None:
     old, new, lost = (
         WithheldRow(intent, "a.example/b", "min_count", "persons", 2, ("1", "3"))
         for intent in (X, b"y", b"z")

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from comity.node.store.lock import read_boot_id
 
 
-def test_two_processes_of_one_start_of_the_machine_read_the_same(tmp_path: Path) -> None:
+def test_boot_id_is_stable_across_reads(tmp_path: Path) -> None:
     told = tmp_path / "boot_id"
     told.write_text("5ad24a60-7a4e-4a0e-b3a5-3a0d0e1f2c3b\n")
     with capture_logs() as lines:
@@ -23,9 +23,7 @@ def test_two_processes_of_one_start_of_the_machine_read_the_same(tmp_path: Path)
     [None, b"", b"\n", b"\xff" * 36, b"00000000"],
     ids=["hidden", "masked", "blank", "bytes", "short"],
 )
-def test_an_unknown_start_is_never_taken_for_the_same_one_and_the_log_names_the_file(
-    tmp_path: Path, held: bytes | None
-) -> None:
+def test_unknown_boot_id_never_matches_and_logs_file_path(tmp_path: Path, held: bytes | None) -> None:
     """Container engines hide a file of /proc by laying an empty one over it."""
     told = tmp_path / "boot_id"
     if held is not None:

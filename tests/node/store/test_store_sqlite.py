@@ -111,7 +111,7 @@ def everything(store: Store | MemoryStore) -> list[object]:
 # Opening again
 
 
-def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
+def test_reopened_store_retains_its_state(path: Path) -> None:
     store = Store(path)
     fill(store)
     before, incarnation = everything(store), store.incarnation
@@ -130,7 +130,7 @@ def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
 @pytest.mark.skipif(
     not Path("/proc/self/fd").is_dir(), reason="the system does not say what a process has open"
 )
-def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -> None:
+def test_failed_close_leaks_no_file_descriptors(path: Path) -> None:
     store = Store(path)
     path.unlink()
     with pytest.raises(StoreError):
@@ -139,7 +139,7 @@ def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -
 
 
 @pytest.mark.parametrize("damage", ["schema = '0'", f"schema = '{SCHEMA_VERSION + 1}'"])
-def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> None:
+def test_unsupported_schema_version_is_rejected_without_changes(path: Path, damage: str) -> None:
     Store(path).close()
     value = damage.split("'")[1]
     execute_sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
@@ -152,7 +152,7 @@ def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> Non
 
 
 @pytest.mark.parametrize("schema", [1, 3, 4])
-def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: int) -> None:
+def test_older_schema_is_migrated(path: Path, schema: int) -> None:
     store = Store(path)
     fill(store)
     store.delete_run("run")
@@ -172,7 +172,7 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
     store.close()
 
 
-def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
+def test_database_of_another_program_is_rejected(path: Path) -> None:
     path.parent.mkdir()
     execute_sql(path, "CREATE TABLE t (a)")
     path.chmod(0o600)
@@ -180,7 +180,7 @@ def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
         Store(path)
 
 
-def test_a_file_that_is_no_database_is_left_alone(path: Path) -> None:
+def test_non_database_file_is_rejected_and_not_overwritten(path: Path) -> None:
     path.parent.mkdir()
     path.write_bytes(b"patients, and what they have\n" * 100)
     path.chmod(0o600)
@@ -189,7 +189,7 @@ def test_a_file_that_is_no_database_is_left_alone(path: Path) -> None:
     assert path.read_bytes().startswith(b"patients")
 
 
-def test_a_store_that_cannot_be_opened_is_not_held(path: Path) -> None:
+def test_failed_open_releases_lock(path: Path) -> None:
     path.mkdir(parents=True)
     for _ in range(2):
         with pytest.raises(StoreError, match="Is a directory"):
@@ -199,7 +199,7 @@ def test_a_store_that_cannot_be_opened_is_not_held(path: Path) -> None:
 # Incarnations
 
 
-def test_a_copied_store_is_another_one(path: Path, tmp_path: Path) -> None:
+def test_copied_store_gets_new_incarnation(path: Path, tmp_path: Path) -> None:
     store = Store(path)
     store.close()
     shutil.copy2(path, tmp_path / "copy.sqlite3")
@@ -210,7 +210,9 @@ def test_a_copied_store_is_another_one(path: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_crash_changes_incarnation_but_process_crash_does_not(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     code = "s = Store(Path(sys.argv[1])); print(s.incarnation.hex(), flush=True); os.kill(os.getpid(), 9)"
     said = subprocess.run(program(code, path), capture_output=True, text=True, check=False)
     incarnation = bytes.fromhex(said.stdout)
@@ -232,7 +234,7 @@ def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_store_is_used_by_one_process(path: Path) -> None:
+def test_store_is_locked_to_one_process(path: Path) -> None:
     store = Store(path)
     try:
         with pytest.raises(StoreError, match=f"in use by process {os.getpid()}"):
@@ -249,7 +251,7 @@ def test_a_store_is_used_by_one_process(path: Path) -> None:
     Store(path).close()
 
 
-def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bound(store, path):
+def test_times_out_when_another_process_locks_the_database(store, path):
     for connection in (store._writer, store._reader):
         assert connection.execute("PRAGMA busy_timeout").fetchone() == (BUSY_MS_MAX,)
     store._writer.execute("PRAGMA busy_timeout=0")
@@ -266,7 +268,7 @@ def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bo
 # Other eyes
 
 
-def test_nobody_else_can_read_the_store(path: Path) -> None:
+def test_store_files_have_owner_only_permissions(path: Path) -> None:
     umask = os.umask(0)
     try:
         store = Store(path)
@@ -280,14 +282,14 @@ def test_nobody_else_can_read_the_store(path: Path) -> None:
     store.close()
 
 
-def test_a_store_that_others_can_read_is_refused(path: Path) -> None:
+def test_group_readable_store_is_rejected(path: Path) -> None:
     Store(path).close()
     path.chmod(0o640)
     with pytest.raises(StoreError, match=f"chmod 600 {path}"):
         Store(path)
 
 
-def test_forgotten_values_are_in_no_file(path: Path) -> None:
+def test_erased_withheld_values_are_removed_from_disk(path: Path) -> None:
     def is_on_disk() -> bool:
         return any(b"patient 4711" in file.read_bytes() for file in path.parent.iterdir())
 
@@ -303,7 +305,7 @@ def test_forgotten_values_are_in_no_file(path: Path) -> None:
 # Damage
 
 
-def test_a_damaged_record_is_no_record(store):
+def test_reading_corrupt_record_raises_store_error(store):
     vote, permit = build_dummy_record("vote", subject=[X]), build_dummy_record("permit")
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
@@ -315,7 +317,7 @@ def test_a_damaged_record_is_no_record(store):
         store.find_by_subject(X)
 
 
-def test_a_full_disk_is_told_and_changes_nothing(store):
+def test_full_disk_raises_and_leaves_store_unchanged(store):
     fill(store)
     before = everything(store)
     (pages,) = store._writer.execute("PRAGMA page_count").fetchone()
@@ -341,7 +343,7 @@ for n in range(1_000_000):
 
 
 @pytest.mark.slow
-def test_what_was_answered_for_survives_the_death_of_the_process(path: Path) -> None:
+def test_acknowledged_writes_survive_process_kill(path: Path) -> None:
     with subprocess.Popen(program(WRITING, path), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
@@ -393,7 +395,7 @@ print(dies_at)
 
 
 @pytest.mark.slow
-def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: Path) -> None:
+def test_store_is_consistent_after_kill_at_any_statement(memory_disk: Path) -> None:
     """From the making of the tables to a start: before every single statement, a process is killed."""
     said = subprocess.run(program(DYING, memory_disk), capture_output=True, text=True, check=True)
     points = int(said.stdout)
@@ -426,7 +428,7 @@ os.write(2, b"MARK end\\n")
 
 
 @pytest.mark.slow
-def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path) -> None:
+def test_only_durable_writes_call_fsync(path: Path, tmp_path: Path) -> None:
     """Seen from outside: the calls by which a program asks the system to put a file onto the disk."""
     strace = shutil.which("strace")
     if (
@@ -442,7 +444,7 @@ def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path
     assert [len(re.findall(r"\bf(?:data)?sync\(", span)) for span in spans] == [0, 1] * 10
 
 
-def test_a_durable_transaction_runs_under_full_synchronization(store):
+def test_durable_transaction_uses_synchronous_full(store):
     for durable, level in ((True, 2), (False, 1), (False, 1), (True, 2)):
         with store.open_batch(durable=durable):
             store.put([build_dummy_record("vote")])
@@ -453,7 +455,7 @@ def test_a_durable_transaction_runs_under_full_synchronization(store):
 # Readers
 
 
-def test_a_reader_does_not_wait_for_a_writer(store):
+def test_writer_does_not_block_reader(store):
     store.put([build_dummy_record("credential", "old")])
     seen: list[SignedRecord] = []
 
@@ -470,7 +472,7 @@ def test_a_reader_does_not_wait_for_a_writer(store):
     assert len(store.find_by_kind("credential")) == 2
 
 
-def test_maintenance_empties_the_log_into_the_file(store, path):
+def test_maintenance_checkpoints_wal_into_database_file(store, path):
     store.put([build_dummy_record("credential", f"{n}" * 500) for n in range(100)])
     before = path.stat().st_size
     store.checkpoint_wal()
@@ -539,7 +541,7 @@ class Both(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_both_adapters_answer_alike(memory_disk: Path) -> None:
+def test_sqlite_and_memory_stores_return_same_results(memory_disk: Path) -> None:
     Both.folder = memory_disk
     run_state_machine_as_test(Both, settings=settings(max_examples=15, stateful_step_count=12, deadline=None))
 
@@ -555,7 +557,7 @@ def test_both_adapters_answer_alike(memory_disk: Path) -> None:
         ("asset", b"a"),
     ],
 )
-def test_what_was_withheld_and_is_of_another_type_is_damaged(column: str, value: object) -> None:
+def test_withheld_row_with_wrong_column_type_is_reported_as_corrupt(column: str, value: object) -> None:
     """A column of SQLite holds a value of any type, and a file may be anybody's."""
     row: dict[str, object] = {
         "intent": bytes(32),

@@ -59,7 +59,7 @@ def all_statements(store: Store) -> list[str]:
     return [text for text in written if "{}" not in text] + asked
 
 
-def test_no_query_reads_a_whole_table(path: Path) -> None:
+def test_query_plans_have_no_unexpected_table_scans(path: Path) -> None:
     store = Store(path)
     plans = {}
     for statement in all_statements(store):
@@ -109,7 +109,7 @@ def test_no_query_reads_a_whole_table(path: Path) -> None:
     }
 
 
-def test_a_governance_record_is_found_by_name_through_an_index(path: Path) -> None:
+def test_governance_record_lookup_by_name_uses_index(path: Path) -> None:
     store = Store(path)
     said: list[str] = []
     store._reader.set_trace_callback(said.append)

@@ -99,7 +99,7 @@ def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
 
 
 @pytest.mark.slow
-def test_the_catalogue_names_every_event_and_no_other() -> None:
+def test_event_catalog_matches_events_in_code() -> None:
     events = [each for group in EVENTS.values() for each in group]
     listed = {each.name: ({each.level}, set(each.fields.split())) for each in events}
     assert len(listed) == len(events) > 20
@@ -111,7 +111,7 @@ def test_the_catalogue_names_every_event_and_no_other() -> None:
 # What a line is
 
 
-def test_a_line_is_one_object_and_shows_what_cannot_be_seen() -> None:
+def test_log_line_is_one_json_object_with_control_characters_escaped() -> None:
     lines = io.StringIO()
     hostile = "\x1b[2J\n{'event': 'decided'}\u202e\u2028" + "x" * 10_000
     with logging_to(lines):
@@ -149,7 +149,7 @@ PEER = "spiffe://a.example/node/n1"
         ({f"{n:03}{WIDE}": WIDE for n in range(60)}, None),
     ],
 )
-def test_no_line_is_longer_than_its_bound_and_says_what_it_lacks(
+def test_oversized_line_is_truncated_and_lists_omitted_fields(
     shape: LogFormat, fields: dict[str, Any], left_out: list[str] | None
 ) -> None:
     lines = io.StringIO()
@@ -191,7 +191,7 @@ def failing(depth: int, text: str) -> None:
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("shape", ["json", "words"])
 @pytest.mark.parametrize("text", ["it broke", f"{WIDE * 4} it broke"], ids=["deep", "wide"])
-def test_of_a_trace_that_is_too_long_the_end_stays(shape: LogFormat, text: str) -> None:
+def test_truncated_traceback_retains_its_end(shape: LogFormat, text: str) -> None:
     lines = io.StringIO()
     with logging_to(lines, shape=shape):
         try:
@@ -208,7 +208,7 @@ def test_of_a_trace_that_is_too_long_the_end_stays(shape: LogFormat, text: str) 
         assert line["left_out"] == (["detail"] if text == "it broke" else ["detail", "exception"])
 
 
-def test_words_are_for_terminals_and_no_text_leaves_its_line() -> None:
+def test_terminals_default_to_text_format_and_newlines_are_escaped() -> None:
     hostile = "\x1b[2J\nfake: all is well\u202e"
     for shape, stream, words in (
         ("auto", Terminal(), True),
@@ -233,7 +233,7 @@ def test_words_are_for_terminals_and_no_text_leaves_its_line() -> None:
             assert len(rest) > 3
 
 
-def test_a_file_that_is_rotated_or_lost_is_begun_anew(tmp_path: Path) -> None:
+def test_rotated_or_deleted_log_file_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
     with closing(LogFileHandler(path)) as file, logging_to(file):
         log = structlog.get_logger("comity.node")
@@ -249,7 +249,7 @@ def test_a_file_that_is_rotated_or_lost_is_begun_anew(tmp_path: Path) -> None:
     assert [json.loads(line)["event"] for line in path.read_text().splitlines()] == ["last"]
 
 
-def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
+def test_node_starting_is_logged_before_startup_failure(place: Path) -> None:
     """This home belongs to no coalition, so the start fails at the first file that is read after its settings."""
     home = create_member(place, NORTH)
     with logging_to(io.StringIO()):
@@ -260,7 +260,7 @@ def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_life_is_told(place: Path) -> None:
+async def test_node_lifecycle_and_decisions_are_logged_in_order(place: Path) -> None:
     lines = io.StringIO()
     with logging_to(lines, "info"):
         async with run_solo_node(place) as house:
@@ -289,7 +289,7 @@ def line(event: str, **fields: Any) -> logging.LogRecord:
     return logging.LogRecord("comity.node", logging.WARNING, "", 0, said, None, None)
 
 
-def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None:
+def test_lines_are_rate_limited_per_peer_and_report_dropped_count() -> None:
     seconds = 0.0
     bound = RateLimitFilter(lambda: seconds)
     written = [bound.filter(line("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)]
@@ -306,7 +306,7 @@ def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None
 
 
 @pytest.mark.slow
-def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
+def test_sustained_peer_errors_log_about_one_line_per_minute() -> None:
     seconds = 0.0
     bound = RateLimitFilter(lambda: seconds)
     written = 0
@@ -316,7 +316,7 @@ def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
     assert written <= PEER_BURST_LINES + 1_440
 
 
-def test_lines_about_nobody_are_bounded_too() -> None:
+def test_lines_without_peer_are_rate_limited() -> None:
     bound = RateLimitFilter(lambda: 0.0)
     assert (
         sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_BURST_LINES))
@@ -324,7 +324,7 @@ def test_lines_about_nobody_are_bounded_too() -> None:
     )
 
 
-def test_what_is_told_apart_is_bounded() -> None:
+def test_rate_limiter_tracks_bounded_number_of_keys() -> None:
     bound = RateLimitFilter(lambda: 0.0)
     for number in range(2 * BUCKETS_MAX):
         bound.filter(line("peer_up", peer=str(number)))
@@ -332,7 +332,7 @@ def test_what_is_told_apart_is_bounded() -> None:
 
 
 @pytest.mark.slow
-async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
+async def test_invalid_vote_requests_do_not_flood_log(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """A member's node sends asks that nobody can vote on: each is answered, and the log stays short."""

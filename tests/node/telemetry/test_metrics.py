@@ -56,12 +56,12 @@ async def until_scraped(house: InProcessNode, name: str, value: float, **labels:
     return said
 
 
-def test_every_series_is_in_the_catalogue_and_none_else() -> None:
+def test_metric_catalog_matches_registered_series() -> None:
     assert sorted(each.name for group in GROUPS.values() for each in group) == sorted(registered())
 
 
 @pytest.mark.slow
-async def test_a_run_moves_what_it_should(place: Path) -> None:
+async def test_run_updates_expected_metrics(place: Path) -> None:
     homes = create_coalition(place, PAIR)
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
@@ -126,7 +126,7 @@ def _labels_are_in_the_catalogue(series: Series) -> None:
         assert not [value for _, value in labels if re.search(r"[0-9a-f]{16}", value)]
 
 
-def test_values_of_a_label_are_bounded() -> None:
+def test_label_cardinality_is_bounded() -> None:
     metrics = Metrics()
     tally = LabeledCounter(metrics.registry, "tally", "A tally.", ("kind", "result"))
     for number in range(10 * LABEL_VALUES_MAX):
@@ -158,11 +158,11 @@ def test_values_of_a_label_are_bounded() -> None:
         (CosignFrame(b"x", b"y", (b"z",)), "cosign"),
     ],
 )
-def test_a_request_is_counted_by_its_kind(frame: Frame, kind: str) -> None:
+def test_request_kind_is_derived_from_frame(frame: Frame, kind: str) -> None:
     assert detect_request_kind(encode_frame(frame)) == kind
 
 
-def test_what_is_no_request_has_no_kind() -> None:
+def test_non_request_data_has_unknown_kind() -> None:
     assert {detect_request_kind(data) for data in (b"", b"\x00", b"\x81\xa5frame\xa4vote", b"ask")} == {
         "unknown"
     }
@@ -182,7 +182,7 @@ def request(path: str = "/metrics", method: str = "GET", host: str = "127.0.0.1:
     return f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
 
 
-async def test_a_port_of_the_loopback_serves_the_metrics_and_nothing_else(place: Path) -> None:
+async def test_loopback_port_serves_only_metrics(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     (port,) = find_free_ports(1)
     set_port(home, f"127.0.0.1:{port}")
@@ -206,14 +206,14 @@ async def test_a_port_of_the_loopback_serves_the_metrics_and_nothing_else(place:
 @pytest.mark.parametrize(
     "where", ["0.0.0.0:9464", "192.0.2.7:9464", "localhost:9464", "[::]:9464", "127.0.0.1", "127.0.0.1:70000"]
 )
-def test_other_machines_never_reach_the_port(place: Path, where: str) -> None:
+def test_metrics_listen_requires_loopback_ip_and_valid_port(place: Path, where: str) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     set_port(home, where)
     with pytest.raises(ConfigError, match=r"metrics_listen: .*127\.0\.0\.1:PORT"):
         read_config(home.config)
 
 
-async def test_a_port_that_is_taken_is_said(place: Path) -> None:
+async def test_metrics_port_in_use_raises_config_error(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     with socket.create_server(("127.0.0.1", 0)) as taken:
         set_port(home, f"127.0.0.1:{taken.getsockname()[1]}")
@@ -224,7 +224,7 @@ async def test_a_port_that_is_taken_is_said(place: Path) -> None:
                 await here.start(home)
 
 
-def test_the_port_survives_a_rewriting_of_the_settings(place: Path) -> None:
+def test_metrics_listen_survives_config_rewrite(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     set_port(home, "[::1]:9464")
     settings = read_config(home.config)
@@ -255,7 +255,7 @@ class SilentTransport:
         raise NotImplementedError
 
 
-async def test_why_nobody_answered_is_counted() -> None:
+async def test_unanswered_request_is_counted_as_timeout() -> None:
     from comity.node.telemetry.instrumented_transport import InstrumentedTransport
 
     metrics = Metrics()

@@ -37,7 +37,7 @@ print("ended", flush=True)
 """
 
 
-async def test_programs_that_rotate_logs_end_no_node() -> None:
+async def test_log_rotation_signals_do_not_stop_node() -> None:
     with capture_logs() as lines, trio.fail_after(WAIT_S):
         async with trio.open_nursery() as nursery:
             ended = await nursery.start(watch_shutdown_signals)
@@ -59,7 +59,7 @@ async def test_programs_that_rotate_logs_end_no_node() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nohup", [False, True])
-def test_a_terminal_that_closes_ends_its_node_in_order(*, nohup: bool) -> None:
+def test_closing_terminal_stops_node_gracefully_unless_nohup(*, nohup: bool) -> None:
     ours, theirs = pty.openpty()
     words = [sys.executable, "-P", "-c", PROGRAM, os.ttyname(theirs)]
     with subprocess.Popen(

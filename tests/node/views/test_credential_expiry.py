@@ -63,14 +63,14 @@ def issuer() -> Issuer:
     return Issuer()
 
 
-def test_each_kind_has_its_own_first_end(issuer: Issuer) -> None:
+def test_earliest_expiry_is_tracked_per_credential_kind(issuer: Issuer) -> None:
     assert issuer.days() == NOBODY
     for days, who, kind in ((80, "a", "automation"), (60, "b", "automation"), (70, "p", "person")):
         issuer.issue(f"x/{who}", days, kind=kind)
     assert issuer.days() == {"agent": 0, "automation": 60, "person": 70}
 
 
-def test_what_another_continues_does_not_count_while_that_one_stands(issuer: Issuer) -> None:
+def test_expiry_ignores_renewed_credential_until_successor_is_revoked(issuer: Issuer) -> None:
     first = issuer.issue("x/main", 10, since=80)
     assert issuer.days()["automation"] == 10
     second = issuer.issue("x/main", 12, since=70, previous=first.id)
@@ -82,13 +82,13 @@ def test_what_another_continues_does_not_count_while_that_one_stands(issuer: Iss
     assert issuer.days()["automation"] == 12
 
 
-def test_another_subject_continues_nothing(issuer: Issuer) -> None:
+def test_credential_for_other_subject_is_not_a_renewal(issuer: Issuer) -> None:
     main = issuer.issue("x/main", 10, since=80)
     issuer.issue("x/agent", 90, kind="agent", previous=main.id)
     assert issuer.days()["automation"] == 10
 
 
-def test_what_was_taken_back_does_not_count_nor_what_was_delegated_from_it(issuer: Issuer) -> None:
+def test_expiry_ignores_revoked_credential_and_its_delegations(issuer: Issuer) -> None:
     above = issuer.issue("x/steward", 70, kind="person")
     issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
     assert issuer.days() == {"agent": 60, "automation": 0, "person": 70}
@@ -96,7 +96,7 @@ def test_what_was_taken_back_does_not_count_nor_what_was_delegated_from_it(issue
     assert issuer.days() == NOBODY
 
 
-def test_a_short_life_is_not_about_to_end_all_the_time(issuer: Issuer) -> None:
+def test_short_lived_credential_is_not_always_reported_as_expiring(issuer: Issuer) -> None:
     issuer.issue("x/errand", 1, kind="agent")
     issuer.issue("x/month", 26, kind="agent")
     issuer.issue("x/long", 80, kind="agent")
@@ -106,7 +106,7 @@ def test_a_short_life_is_not_about_to_end_all_the_time(issuer: Issuer) -> None:
     assert issuer.days(later=30)["agent"] == 26
 
 
-def test_a_credential_that_another_continues_is_replaced_until_that_one_is_revoked(issuer: Issuer) -> None:
+def test_renewed_credential_has_replaced_status_until_successor_is_revoked(issuer: Issuer) -> None:
     first = issuer.issue("x/main", 10, since=80)
     second = issuer.issue("x/main", 90, since=3, previous=first.id)
     other = issuer.issue("x/agent", 90, kind="agent", previous=second.id)
@@ -116,7 +116,7 @@ def test_a_credential_that_another_continues_is_replaced_until_that_one_is_revok
     assert issuer.states(first, second) == [in_force, ("revoked", 0)]
 
 
-def test_a_credential_does_not_count_if_the_one_above_it_was_revoked(issuer: Issuer) -> None:
+def test_delegated_credential_is_revoked_with_its_parent(issuer: Issuer) -> None:
     above = issuer.issue("x/steward", 70, kind="person")
     below = issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
     issuer.core.admit_records([issuer.member.revoke(above.id)])

@@ -21,7 +21,7 @@ from in_process_nodes import create_coalition, open_node_group
 from memory_coalition import NORTH, SOUTH
 
 
-async def test_the_command_shows_the_working(place: Path) -> None:
+async def test_decision_show_prints_evaluation_trace(place: Path) -> None:
     async with run_solo_node(place) as house:
         await materialize_output(
             house,
@@ -60,7 +60,7 @@ async def test_the_command_shows_the_working(place: Path) -> None:
             await house.call_api(lambda client: client.get_evaluation_traces("ab" * 32), "reader")
 
 
-async def test_short_ids_and_wrong_tokens(place: Path) -> None:
+async def test_short_ids_are_accepted_and_wrong_token_error_shows_file(place: Path) -> None:
     """What a list shows of an id will do wherever an id is asked for, and a wrong token is named by its file."""
     async with run_solo_node(place) as house:
         (row,) = (await run_cli(house, "credential", "list", "--json")).json
@@ -85,7 +85,7 @@ async def test_short_ids_and_wrong_tokens(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -> None:
+async def test_status_shows_connected_members_and_waiting_intents(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
     async with open_node_group() as here:
         north = await here.start(homes[NORTH])

@@ -55,7 +55,7 @@ def working(node: VirtualTimeNode, named: str) -> list[Any]:
 
 
 @pytest.mark.slow
-async def test_equal_votes_have_one_working(autojump_clock, world, north):
+async def test_identical_votes_share_one_trace(autojump_clock, world, north):
     context = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
     answer = await submit_and_wait(north, world, build_step_request("plain/a", context=context))
     (said,) = working(north, answer.permit)
@@ -85,7 +85,7 @@ async def test_equal_votes_have_one_working(autojump_clock, world, north):
 
 
 @pytest.mark.slow
-async def test_rules_that_fired_and_inputs_are_named(autojump_clock, world, north):
+async def test_trace_lists_matched_rules_and_inputs(autojump_clock, world, north):
     patients = await submit_and_wait(north, world, build_step_request("patients"))
     await record_first_output(north, patients, b"code", tuple(patients.outputs[0].columns))
     answer = await submit_and_wait(
@@ -104,7 +104,7 @@ async def test_rules_that_fired_and_inputs_are_named(autojump_clock, world, nort
 
 
 @pytest.mark.slow
-async def test_a_deferral_has_a_working_too(autojump_clock, world, nodes, north):
+async def test_deferred_intent_has_trace(autojump_clock, world, nodes, north):
     """It has no certificate; the votes in hand are shown, at the requester and where each voted."""
     answer = await submit_and_wait(north, world, build_step_request("pooled"))
     found = workings.find_voting_round(north.core, bytes.fromhex(answer.intent))
@@ -122,7 +122,7 @@ async def test_a_deferral_has_a_working_too(autojump_clock, world, nodes, north)
     assert working(nodes[SOUTH], vote) == [elsewhere]
 
 
-async def test_approvals_that_count_and_that_do_not(autojump_clock, world, nodes, north):
+async def test_trace_distinguishes_valid_and_invalid_approvals(autojump_clock, world, nodes, north):
     officer = world[SOUTH].credential(
         "officer/1", classes=("data-protection-officer",), actions=("approve",), assets=("*/**",)
     )
@@ -147,7 +147,7 @@ async def test_approvals_that_count_and_that_do_not(autojump_clock, world, nodes
     assert rows[useless.id.hex()]["because"] == "credential_bound"
 
 
-async def test_the_working_shows_judging_without_and_with_what_speaks_against(autojump_clock, world, nodes):
+async def test_trace_shows_outcome_with_and_without_adverse_records(autojump_clock, world, nodes):
     """One voter holds a revocation and the others do not: two workings, each equal to its votes."""
     board = nodes[BOARD]
     credential = world[NORTH].credentials["automation/main"][1]
@@ -176,7 +176,7 @@ async def test_the_working_shows_judging_without_and_with_what_speaks_against(au
 # Where it is not equal, or cannot be
 
 
-async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock, world, north):
+async def test_vote_that_cannot_be_reproduced_is_shown_as_different(autojump_clock, world, north):
     answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     (said,) = working(north, answer.permit)
     honest = north.core.record_set.get(bytes.fromhex(said["votes"][0]["vote"]))
@@ -196,14 +196,14 @@ async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock, w
 
 
 @pytest.mark.slow
-async def test_another_engines_vote_is_said_to_be_one(autojump_clock, world, north):
+async def test_vote_from_different_engine_is_flagged(autojump_clock, world, north):
     answer = await submit_and_wait(north, world, build_step_request("plain/a"))
     north.core.record_set.engines = {sha256(b"another engine"): Edition.SECOND}
     (shown,) = working(north, answer.permit)
     assert all(row["differs"] == ["engine"] for row in shown["votes"])
 
 
-async def test_without_an_erased_body_there_is_no_working(autojump_clock, world, north):
+async def test_trace_is_unavailable_after_record_body_is_erased(autojump_clock, world, north):
     """Until then it can be computed; afterwards it says what is gone, and asks nobody for it."""
     context = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
     answer = await submit_and_wait(north, world, build_step_request("plain/a", context=context))
@@ -221,7 +221,7 @@ async def test_without_an_erased_body_there_is_no_working(autojump_clock, world,
     assert [row["equal"] for row in said["votes"]] == [None] * len(said["votes"])
 
 
-async def test_what_others_hold_is_fetched(autojump_clock, world, nodes):
+async def test_missing_records_are_fetched_from_peers(autojump_clock, world, nodes):
     """A member that was asked nothing still shows how another's decision came about."""
     answer = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
     named = bytes.fromhex(answer.permit)
@@ -237,7 +237,7 @@ async def test_what_others_hold_is_fetched(autojump_clock, world, nodes):
     assert all(row["equal"] for row in said["votes"])
 
 
-async def test_an_id_without_votes_is_not_found(autojump_clock, world, nodes):
+async def test_id_without_votes_is_not_found(autojump_clock, world, nodes):
     credential = world[NORTH].credentials["automation/main"][1]
     for named in (bytes(32), credential.id):
         with pytest.raises(RequestRefusedError) as excinfo:

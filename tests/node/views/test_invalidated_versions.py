@@ -29,7 +29,7 @@ from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, Memor
 from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_nodes
 
 
-async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autojump_clock) -> None:
+async def test_writer_is_notified_of_invalidated_version_with_fix(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
@@ -92,7 +92,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
 
 
 @pytest.mark.slow
-async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock) -> None:
+async def test_why_reports_quarantined_and_check_barred_versions(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -124,7 +124,7 @@ async def mark(
     return record.id
 
 
-async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(autojump_clock) -> None:
+async def test_unauthorized_or_withdrawn_taint_is_not_reported(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -137,7 +137,7 @@ async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(au
         assert list_own_invalidated_versions(north.core) == []
 
 
-async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthorized_member_cannot_hide_taint(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by speaking against the mark, nor by more marks than anybody looks at."""
     monkeypatch.setattr(invalidated_versions, "REPORTS_EXAMINED_MAX", 4)
     world = MemoryCoalition(FOUR_MEMBERS)
@@ -153,7 +153,9 @@ async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.
         assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
 
 
-async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_passing_reports_do_not_evict_failed_check(
+    autojump_clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(version_reports, "REPORTS_MAX", 2)
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:

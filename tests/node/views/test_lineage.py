@@ -15,7 +15,7 @@ from memory_coalition import NORTH, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
 
-def test_a_partition_follows_its_asset() -> None:
+def test_target_resolves_partition_suffix_and_suggests_similar_asset() -> None:
     core = create_standalone_core(MemoryCoalition(), NORTH)
     made = {day: bytes([number]) * 32 for number, day in enumerate(("2026-12-01", "2026-12-02"))}
     for day, actuation in made.items():
@@ -28,7 +28,7 @@ def test_a_partition_follows_its_asset() -> None:
 
 
 @pytest.mark.parametrize("adopted", [True, False])
-def test_adopted_data_have_no_known_origin(*, adopted: bool) -> None:
+def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
     version: Any = {
         "actuation": "aa",
         "asset": "plain/a",

@@ -68,7 +68,7 @@ def read_to_end(core: CoalitionCore, wanted: ListFilter) -> list[str]:
 
 
 @pytest.mark.slow
-def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
+def test_pagination_returns_each_entry_once_while_new_entries_arrive() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core = create_standalone_core(world, NORTH)
     # Several have the same second.
@@ -83,7 +83,7 @@ def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
     assert {record.id.hex() for record in old} < set(found)
 
 
-def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
+def test_first_page_reports_number_of_omitted_entries() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core = create_standalone_core(world, NORTH)
     few = [refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX - 1)]
@@ -101,7 +101,7 @@ def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
     )
 
 
-def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
+def test_revocations_are_filtered_by_fields_of_revoked_credential() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core, north = create_standalone_core(world, NORTH), world[NORTH]
     held = [
@@ -120,7 +120,7 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
         assert {row["record"] for row in api_listings.list_revocations(core, wanted).rows} == records, wanted
 
 
-def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
+def test_class_filter_uses_asset_class_at_decision_time() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core, north = create_standalone_core(world, NORTH), world[NORTH]
     intent = north.intent("patients", at=START - 9)
@@ -156,7 +156,7 @@ def of_both_kinds(core: CoalitionCore, wanted: ListFilter) -> ListPage:
 
 
 @pytest.mark.parametrize("entries", [of_both_kinds, api_listings.list_revocations])
-def test_all_pages_together_have_every_entry_of_each_member_once(
+def test_pagination_returns_every_members_entries_exactly_once(
     entries: Callable[[CoalitionCore, ListFilter], ListPage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first page goes further back for a member that published nothing for long."""
@@ -187,7 +187,7 @@ async def listed(house: InProcessNode, name: str, **chosen: object) -> ListPage:
 
 
 @pytest.mark.slow
-async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: Path) -> None:
+async def test_entries_are_filtered_by_asset_class_outcome_person_and_time(place: Path) -> None:
     async with run_solo_node(place) as house:
         await materialize_released_asset(house)
         await materialize_output(
@@ -234,7 +234,7 @@ async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: 
 
 
 @pytest.mark.slow
-async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place: Path) -> None:
+async def test_list_command_reports_omitted_entries_and_next_page_option(place: Path) -> None:
     async with run_solo_node(place) as house:
         await materialize_released_asset(house)
         first = await run_cli(house, "decision", "list", "--limit", "1")

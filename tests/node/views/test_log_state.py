@@ -42,7 +42,7 @@ async def checkpointed(house):
 
 
 @pytest.mark.slow
-async def test_all_three_say_how_far_a_log_is_witnessed(place):
+async def test_status_doctor_and_metrics_report_witnessed_log_size(place):
     homes = create_coalition(place, (NORTH, SOUTH))
     home = homes[NORTH]
     async with run_connected_nodes(homes) as houses:
@@ -82,7 +82,7 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
         assert series["comity_store_set_back", ()] == 0
 
 
-async def test_a_coalition_of_one_gets_advice_and_no_warning(place):
+async def test_single_member_coalition_gets_witness_advice_without_warning(place):
     clock = ManualClock(int(time.time()))
     async with open_node_group() as here:
         house = await here.start(create_coalition(place, (NORTH,))[NORTH], clock=clock)
@@ -94,7 +94,7 @@ async def test_a_coalition_of_one_gets_advice_and_no_warning(place):
 
 
 @pytest.mark.slow
-async def test_a_node_that_was_set_back_promises_no_decision(place):
+async def test_node_with_reverted_disk_reports_it_cannot_decide(place):
     homes = create_coalition(place, (NORTH, SOUTH))
     home = homes[NORTH]
     async with run_connected_nodes(homes) as houses:
@@ -122,7 +122,7 @@ async def test_a_node_that_was_set_back_promises_no_decision(place):
         assert "comity key renew" in finding.command
 
 
-async def test_only_a_valid_proof_of_two_histories_accuses_a_member(place):
+async def test_only_valid_proof_of_forked_log_accuses_member(place):
     homes = create_coalition(place, (NORTH, SOUTH))
     home, body = homes[NORTH], build_split_log_proof(homes[SOUTH], SOUTH)
     forged = replace(body, records=(body.records[0].replace(b"\n99\n", b"\n98\n"), body.records[1]))

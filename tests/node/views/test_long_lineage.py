@@ -53,7 +53,9 @@ def text_of(core: CoalitionCore, target: bytes) -> str:
     return out.getvalue()
 
 
-async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lineage_with_thousands_of_versions_is_summarized(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
@@ -82,7 +84,7 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         assert "further upstream" not in text
 
 
-async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lineage_pagination_returns_each_version_once(autojump_clock: trio.testing.MockClock) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]

@@ -61,7 +61,7 @@ def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[Decis
 
 
 @pytest.mark.slow
-def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
+def test_each_decision_is_evaluated_once_and_missing_ones_are_reported() -> None:
     world = MemoryCoalition((NORTH,))
     core = create_standalone_core(world, NORTH)
     names = [f"plain/a{number}" for number in range(PAGE_DECISIONS + 2)]
@@ -100,7 +100,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     )
 
 
-def test_a_step_that_a_draft_does_not_cover_would_have_been_ungoverned() -> None:
+def test_step_not_covered_by_draft_is_reported_as_ungoverned() -> None:
     world = MemoryCoalition((NORTH,))
     core = create_standalone_core(world, NORTH)
     decide(core, world, "plain/a")
@@ -108,7 +108,7 @@ def test_a_step_that_a_draft_does_not_cover_would_have_been_ungoverned() -> None
     assert [(each.decided, each.foreseen) for each in page.others] == [("execute", "ungoverned")]
 
 
-def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> None:
+def test_step_without_declared_columns_uses_columns_from_draft() -> None:
     """The node asks for them when the step runs."""
     world = MemoryCoalition((NORTH,))
     core = create_standalone_core(world, NORTH)
@@ -150,7 +150,7 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
         (DraftPolicies(draft(build_policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
     ],
 )
-def test_what_is_not_a_draft_is_refused(form: DraftPolicies, message: str) -> None:
+def test_invalid_draft_or_cursor_is_rejected(form: DraftPolicies, message: str) -> None:
     core = create_standalone_core(MemoryCoalition((NORTH,)), NORTH)
     with pytest.raises(RequestRefusedError, match=message):
         build_draft_governance(core, form)
@@ -158,7 +158,7 @@ def test_what_is_not_a_draft_is_refused(form: DraftPolicies, message: str) -> No
         replay_decisions(core, DecisionTrialRequest(draft(build_policy_body()), before="permit x"))
 
 
-def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
+def test_existing_assets_that_violate_draft_are_reported() -> None:
     """Past decisions are not looked at for that: their versions may have been replaced."""
     world = MemoryCoalition((NORTH, SOUTH))
     holdings = world[NORTH].holdings

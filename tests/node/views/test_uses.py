@@ -53,7 +53,7 @@ def automation(member: str) -> str:
     return f"spiffe://{member}/automation/main"
 
 
-async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: object) -> None:
+async def test_uses_reflect_results_stored_on_each_node(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]
@@ -99,7 +99,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
 
 
 @pytest.mark.slow
-async def test_what_was_made_from_an_asset_is_followed_across_organizations(autojump: object) -> None:
+async def test_downstream_assets_are_traced_across_organizations(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         await materialize_chain(nodes, world)
@@ -115,7 +115,7 @@ async def test_what_was_made_from_an_asset_is_followed_across_organizations(auto
 
 
 @pytest.mark.slow
-async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: object) -> None:
+async def test_every_copy_is_recorded_without_release_rules_in_policy(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH].core
@@ -140,7 +140,7 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
 
 
 @pytest.mark.slow
-async def test_the_answer_names_what_no_record_tells(
+async def test_response_lists_gaps_in_recorded_usage(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Records are read in portions.
@@ -170,7 +170,7 @@ async def test_the_answer_names_what_no_record_tells(
         assert len(who(north, "plain/a")) == 1
 
 
-def test_renewed_credentials_count_as_one_and_unbound_versions_are_counted() -> None:
+def test_renewed_credentials_are_merged_and_unhashed_versions_are_counted() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     north, core = world[NORTH], create_standalone_core(world, NORTH)
     nothing = Content(digest=bytes(32), size=0, media_type="", bound_by="nothing")

@@ -61,7 +61,7 @@ def refused_offline(bundle: Path, version: str) -> list[str]:
 
 @pytest.mark.parametrize("declared", [["name", "days"], None])
 @pytest.mark.mostly_slow(2)
-async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_permits(
+async def test_all_views_agree_on_version_whose_intent_had_multiple_permits(
     place: Path, services: list, declared: list[str] | None
 ) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
@@ -113,7 +113,7 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
 
 
 @pytest.mark.slow
-async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list) -> None:
+async def test_each_partition_shows_obligations_of_its_own_claim(place: Path, services: list) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         await materialize_output(
             house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"

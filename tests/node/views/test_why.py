@@ -65,7 +65,7 @@ async def told(house: InProcessNode, what: str, status: int | None = 0) -> Any:
 
 
 @pytest.mark.quick
-async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
+async def test_refusal_includes_message_from_policy(place: Path) -> None:
     words = "Nobody makes lists of patients."
     async with run_solo_node(place, policy=build_policy_body(sentences={"never": words})) as house:
         refused = await submit_step(house, build_step_request("forbidden/a"))
@@ -74,7 +74,7 @@ async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_a_run_that_was_answered_with_anothers_intent_shows_it(house):
+async def test_deduplicated_run_shows_intent_of_original_run(house):
     first, second = [
         await submit_step(house, build_step_request("plain/a", run=run)) for run in ("run-1", "run-2")
     ]
@@ -83,7 +83,7 @@ async def test_a_run_that_was_answered_with_anothers_intent_shows_it(house):
     assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
 
 
-async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
+async def test_asset_shows_decision_for_latest_materialization(house):
     await materialize_released_asset(house)
     said = await told(house, "released")
     assert (said["what"], said["name"], said["generation"]) == ("asset", f"{NORTH}/released", 1)
@@ -100,7 +100,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
     assert "This rule comes from the policy. To read it, run: comity coalition show --full" in text
 
 
-async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
+async def test_asset_shows_only_its_part_of_multi_output_decision(house):
     outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
     await submit_step(house, build_step_request("many", outputs=outputs))
     refused = (await asked(house, "forbidden/x")).output
@@ -112,7 +112,7 @@ async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
     assert "forbidden_class" not in permitted
 
 
-async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
+async def test_bridge_refusals_are_shown_until_asset_is_materialized(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = 5
@@ -147,7 +147,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
             assert "with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
-async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
+async def test_withheld_column_shows_responsible_rule(place: Path) -> None:
     names = {"quasi-identifiers": "Nobody is to be recognised."}
     async with run_solo_node(place, policy=build_policy_body(sentences=names)) as house:
         await materialize_released_asset(house)
@@ -168,7 +168,7 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
 
-async def test_a_run_has_the_intent_of_each_step(house):
+async def test_run_lists_intent_of_each_step(house):
     await materialize_released_asset(house)
     await submit_step(house, build_step_request("patients", run="another-run", purpose="survival_study"))
     wanted = {"run-1": ("run-1", {"released", "patients"}), "another": ("another-run", {"patients"})}
@@ -179,7 +179,7 @@ async def test_a_run_has_the_intent_of_each_step(house):
     assert "Run run-1: this node knows of 2 intents." in (await asked(house, "run-1", "--full")).output
 
 
-async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes_nothing(house):
+async def test_any_decision_record_id_resolves_to_intent_without_side_effects(house):
     await materialize_released_asset(house)
     before = await house.call_api(lambda client: client.list_intents(), "reader")
     said = await told(house, "released")
@@ -204,7 +204,7 @@ async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes
 
 
 @pytest.mark.quick
-async def test_the_steps_of_a_run_are_in_order(house):
+async def test_run_steps_are_listed_in_dependency_order(house):
     """Each reads what the one before has made, within one second."""
     names = [f"plain/{letter}" for letter in "dacb"]
     for name, above in zip(names, [(), *((name,) for name in names)], strict=False):
@@ -213,14 +213,14 @@ async def test_the_steps_of_a_run_are_in_order(house):
     assert [each["intent"]["step"] for each in said] == names
 
 
-async def test_a_record_that_no_intent_is_behind_is_named(house):
+async def test_record_without_intent_reports_its_kind(house):
     credential = await publish_automation_credential(house, assets=("plain/**",))
     refused = await asked(house, credential.id.hex(), status=1)
     assert "is a record of kind credential, and this node has no intent associated with it" in refused.errors
     assert f"comity record show {credential.id.hex()[:16]}" in refused.errors
 
 
-async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
+async def test_unmet_need_is_shown_with_code_and_fix(house):
     answer = await submit_step(house, build_step_request("guarded", wait_s=0.0))
     assert answer.outcome == "defer"
     said = await told(house, answer.intent[:8])
@@ -235,7 +235,7 @@ async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
 
 
 @pytest.mark.quick
-async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> None:
+async def test_unrecognized_code_and_packages_get_distinct_advice(place: Path) -> None:
     other = sha256(b"other").hex()
     async with run_solo_node(place, publishers=[NORTH]) as house:
         answer = await submit_step(house, build_step_request("guarded", context=CONTEXT, wait_s=0.0))
@@ -254,7 +254,7 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
             assert message in (await asked(house, answer.intent)).output
 
 
-async def test_a_refusal_says_each_cause_with_what_mends_it(house):
+async def test_refusal_shows_each_cause_with_fix(house):
     await publish_automation_credential(house, assets=("other/**",))
     answer = await submit_step(house, build_step_request("patients", purpose="survival_study"))
     assert answer.outcome == "refuse"
@@ -268,7 +268,7 @@ async def test_a_refusal_says_each_cause_with_what_mends_it(house):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("still_open", [True, False])
-def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -> None:
+def test_approve_command_is_suggested_only_for_open_intent(*, still_open: bool) -> None:
     note = {"code": "approval_not_counted", "parameters": {"member": SOUTH, "reason": "expired"}}
     out = Console(width=200, color_system=None)
     with out.capture() as said:
@@ -277,7 +277,7 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
     assert ("comity approve" in said.get()) == still_open
 
 
-async def test_a_permit_that_nothing_was_made_under(house):
+async def test_permit_without_result_shows_start_and_expiry_status(house):
     answer = await submit_step(house, build_step_request("patients", purpose="survival_study"))
     assert answer.outcome == "execute"
     text = (await asked(house, "patients")).output
@@ -297,7 +297,7 @@ async def test_a_permit_that_nothing_was_made_under(house):
 
 
 @pytest.mark.quick
-async def test_a_step_that_failed_is_told_only_what_mends_it(house):
+async def test_failed_step_shows_only_fix_for_its_failure(house):
     await materialize_output(
         house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"a"
     )
@@ -327,7 +327,7 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
 
 
 @pytest.mark.quick
-async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
+async def test_step_with_one_of_two_outputs_is_shown_as_partly_written(house):
     outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
     answer = await submit_step(house, build_step_request("both", outputs=outputs))
     first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
@@ -340,7 +340,9 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
     assert ": permitted, and written at 2" in (await asked(house, answer.intent)).output
 
 
-async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_quorum_lists_unresponsive_members(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("comity.attestation.state_machines.vote_request_records.VOTES_WAIT_S", 1.0)
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH)), NORTH) as houses:
         house = houses[NORTH]
@@ -359,7 +361,7 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
         assert "comity node status" in text
 
 
-async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> None:
+async def test_partner_node_explains_another_members_intent(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         await publish_automation_credential(houses[NORTH])
         await materialize_released_asset(houses[NORTH])
@@ -372,7 +374,7 @@ async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> N
 
 
 @pytest.mark.quick
-async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_votes_not_stored_locally_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = NodeClient.get_explanation
 
     def lacking(client: NodeClient, name: str, column: str) -> Any:
@@ -387,7 +389,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         assert f"with 3 votes (quorum 1): {NORTH} execute, 2 not stored on this node" in text
 
 
-async def test_of_several_partitions_one_is_named(house):
+async def test_asset_with_multiple_partitions_requires_partition_key(house):
     for key in ("2026-01-01", "2026-01-02"):
         form = build_step_request(
             "plain/day", outputs=[OutputSpec("plain/day", key)], run=f"run-{key}", context=CONTEXT
@@ -415,7 +417,7 @@ async def make_partition(house: InProcessNode, intent: str, key: str) -> None:
 
 
 @pytest.mark.quick
-async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
+async def test_asset_without_intents_suggests_intent_explain(house):
     text = (await asked(house, "released")).output
     assert "is governed, but this node has no record of any request" in text
     assert "comity intent explain --asset released\n" in text
@@ -424,7 +426,7 @@ async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
 
 
 @pytest.mark.quick
-async def test_what_is_not_found_names_the_nearest(house):
+async def test_unknown_name_suggests_similar_names(house):
     await materialize_output(
         house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"patients"
     )
@@ -446,7 +448,7 @@ async def test_what_is_not_found_names_the_nearest(house):
     assert "must be between 1 and 1024 bytes long" in nothing.errors
 
 
-async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path) -> None:
+async def test_invalidated_version_is_reported_with_fix(place: Path) -> None:
     async with run_solo_node(
         place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
     ) as house:
@@ -478,7 +480,7 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
 
 
 @pytest.mark.quick
-async def test_a_marked_version_is_told_as_lineage_tells_it(house):
+async def test_tainted_version_messages_match_lineage_output(house):
     """What it was made from was found wrong; and the credential under which it was made was taken back."""
     await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
     answer = await submit_step(house, build_step_request("plain/b", "plain/a", run="run-2"))
@@ -501,7 +503,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(house):
         assert [lines.count(mark) for mark in marks] == [1, 1]
 
 
-async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
+async def test_refusal_identifies_input_and_failed_check(house):
     await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
     made = (await told(house, "plain/a"))["actuation"]
     failed = CheckRequest("plain/a", made, "row_count", passed=False)
@@ -522,7 +524,7 @@ async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
 
 
 @pytest.mark.quick
-async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(house):
+async def test_unlisted_asset_shows_class_inherited_from_input(house):
     await materialize_released_asset(house)
     await submit_step(house, build_step_request("copied", "released"))
     text = (await asked(house, "copied")).output

@@ -36,11 +36,11 @@ async def why(house: InProcessNode, what: str) -> str:
     return " ".join(said.output.split())
 
 
-def test_the_lint_knows_that_a_class_follows_into_an_asset() -> None:
+def test_lint_accepts_rule_on_inherited_column_class() -> None:
     assert lint_rules(RULES, PolicyNames.from_policy(POLICY)) == ()
 
 
-async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> None:
+async def test_undeclared_column_is_explained_as_withheld_or_permitted(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         await materialize_output(
             house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
@@ -62,7 +62,7 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
 
 
 @pytest.mark.slow
-async def test_a_request_is_found_behind_many_newer_ones(place: Path) -> None:
+async def test_older_intent_is_found_despite_newer_intents(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         # Intents of one second are ordered by their ids, so any of them can be the oldest.
         asked = [

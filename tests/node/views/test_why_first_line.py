@@ -65,7 +65,7 @@ async def first(house: InProcessNode, *words: str) -> str:
     return (await why(house, *words))[0]
 
 
-async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> None:
+async def test_dropped_column_is_explained_at_each_stage_from_permit_to_write(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
         assert (
             await first(house, "out/a")
@@ -103,7 +103,7 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
         )
 
 
-async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
+async def test_class_is_traced_through_renamed_column(place: Path) -> None:
     renamed = OutputSpec(
         "cleaned", columns=["contact", "days"], column_notes=[ColumnAnnotationSpec("contact", [], ["email"])]
     )
@@ -133,7 +133,7 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
         ]
 
 
-async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
+async def test_each_transformed_column_shows_its_own_rule(place: Path) -> None:
     outputs = [OutputSpec("blurred", columns=["patient_id", "ward", "days"])]
     async with run_solo_node(place, policy=POLICY) as house:
         await materialize_output(
@@ -153,7 +153,7 @@ async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
             assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {ending}"
 
 
-async def test_outcomes_without_a_new_version(place: Path) -> None:
+async def test_first_line_explains_outcomes_without_new_version(place: Path) -> None:
     async with run_solo_node(
         place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
     ) as house:
@@ -192,7 +192,7 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
         )
 
 
-def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
+def test_absent_column_is_reported_as_possibly_withheld_without_name():
     verdict = AssetSummary("orders", "orders", AssetState.WRITTEN, columns=("days",), unnamed_count=2)
     assert "one of the withheld columns whose names are not recorded" in _format_column_summary(
         verdict, "email"

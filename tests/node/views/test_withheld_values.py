@@ -9,7 +9,7 @@ from memory_coalition import NORTH, START, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
 
-def test_no_entry_is_left_out_between_pages_and_old_values_are_erased() -> None:
+def test_pagination_skips_no_entries_and_old_values_are_erased() -> None:
     core = create_standalone_core(MemoryCoalition((NORTH,)), NORTH)
     long = tuple(str(number) * 60_000 for number in range(10))
     for number in range(PAGE_ROWS + 5):

@@ -26,7 +26,7 @@ def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int
     return [(row["permits"], row["parts"]) for row in days.build_chart_data(core)["days"] if row["permits"]]
 
 
-async def test_permits_for_a_part_are_counted_by_day(
+async def test_restricted_permits_are_counted_per_day(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(daily_decisions, "PERMITS_PER_REQUEST", 4)

@@ -33,7 +33,7 @@ def shown(first: OverviewBuilder, core: CoalitionCore, world: MemoryCoalition, *
     return next(filter(None, first.compute_overview(core)))
 
 
-def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overview_data_matches_records(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.views.outflow.BATCH_SIZE", 2)
     monkeypatch.setattr("virtual_time_nodes.ENGINES", {ENGINE: Edition.THIRD})
     world, first = MemoryCoalition(FOUR_MEMBERS, edition=Edition.THIRD), OverviewBuilder()

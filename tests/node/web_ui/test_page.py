@@ -73,7 +73,7 @@ async def decided(house: InProcessNode, intent: str) -> Any:
 # Approving
 
 
-async def test_an_officer_approves_in_the_browser(place, screen):
+async def test_officer_approves_intent_in_browser(place, screen):
     async with run_four_members(place) as houses:
         asked = await submit_deferred_step(houses[NORTH])
         address = await log_in(screen, houses[SOUTH])
@@ -102,7 +102,7 @@ async def test_an_officer_approves_in_the_browser(place, screen):
         assert screen.errors == []
 
 
-async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
+async def test_approval_flow_works_with_keyboard_only(screen, houses, asked):
     def by_keyboard(page: Page) -> list[str]:
         page.evaluate("location.hash = '#/waiting'")
         page.locator("text=Review and respond").wait_for()
@@ -145,7 +145,7 @@ async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
     assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
 
 
-async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
+async def test_requester_cannot_approve_own_intent(place, screen, houses):
     """Whoever asked cannot approve: no button, and what is signed all the same does not count."""
     create_key(place / "own.pem")
     public = json.loads((place / "own.pub.json").read_text())
@@ -201,7 +201,7 @@ FORCE = """async ([intent, credential]) => {
 }"""
 
 
-async def test_who_is_not_entitled_is_told_why(place, screen, houses):
+async def test_ineligible_approver_sees_reason(place, screen, houses):
     asked = await submit_deferred_step(houses[NORTH])
     south = houses[SOUTH]
     await log_in(screen, south)
@@ -236,7 +236,7 @@ async def test_who_is_not_entitled_is_told_why(place, screen, houses):
     await shown("your credential, or one that it was delegated from, was revoked")
 
 
-async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
+async def test_withdrawn_approval_does_not_count_toward_two_person_rule(place, screen):
     """Two people are needed. The first takes the approval back: the second's does not suffice.
 
     What is signed bears the time of that, also where the view has stood for an hour.
@@ -316,7 +316,7 @@ async def _begin(house: InProcessNode) -> str:
                 await trio.sleep_forever()
 
 
-async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen, houses, asked):
+async def test_permit_cannot_start_after_approval_is_withdrawn(screen, houses, asked):
     north, south = houses[NORTH], houses[SOUTH]
     await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
     await screen.run_in_first_tab(approve_open_intent)
@@ -352,7 +352,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
     assert not (await north.call_api(lambda client: client.get_intent(asked.intent), "reader"))["stopped"]
 
 
-async def test_an_approval_that_has_ended_is_asked_for_again(place, screen, houses):
+async def test_expired_approval_is_requested_again(place, screen, houses):
     create_key(place / "own.pem")
     public = json.loads((place / "own.pub.json").read_text())
     north, south = houses[NORTH], houses[SOUTH]
@@ -377,7 +377,7 @@ async def test_an_approval_that_has_ended_is_asked_for_again(place, screen, hous
     assert (await decided(north, asked.intent)).outcome == "execute"
 
 
-async def test_a_node_that_shows_something_else_has_nothing_signed(place, screen, houses):
+async def test_browser_refuses_to_sign_swapped_or_altered_intent(place, screen, houses):
     """The browser computes the id and the digest itself: a node cannot show one intent and have another signed."""
     asked = await submit_deferred_step(houses[NORTH])
     other = await submit_step(
@@ -417,7 +417,7 @@ async def test_a_node_that_shows_something_else_has_nothing_signed(place, screen
     assert second == "The record's body does not match its signed header."
 
 
-async def test_who_only_looks_hands_in_nothing(place, screen, houses):
+async def test_read_only_session_cannot_submit_approval(place, screen, houses):
     asked = await submit_deferred_step(houses[NORTH])
     await log_in(screen, houses[SOUTH], "reader")
     await set_up_officer(screen, houses[SOUTH], place)
@@ -428,7 +428,7 @@ async def test_who_only_looks_hands_in_nothing(place, screen, houses):
     assert said["approvals"] == []
 
 
-async def test_two_histories_are_shown_under_their_member(place, screen):
+async def test_forked_log_is_shown_under_its_member(place, screen):
     homes = create_coalition(place, (NORTH, SOUTH))
     enable_web_ui(homes[NORTH])
     sign_and_store_proof(homes[NORTH], NORTH, build_split_log_proof(homes[SOUTH], SOUTH))
@@ -440,7 +440,7 @@ async def test_two_histories_are_shown_under_their_member(place, screen):
     assert "Its votes are still counted" in said
 
 
-async def test_a_key_is_not_made_twice(screen, alone):
+async def test_second_tab_does_not_create_second_key(screen, alone):
     """Also not in a tab that has not seen yet that there is one."""
 
     def make_another(page: Page) -> str:
@@ -458,7 +458,7 @@ async def test_a_key_is_not_made_twice(screen, alone):
 
 
 @pytest.mark.parametrize("lacks", ["crypto.subtle.generateKey", "structuredClone"])
-async def test_a_browser_that_cannot_keep_a_key_says_so(lacks, screen, alone):
+async def test_shows_notice_when_browser_cannot_create_or_store_key(lacks, screen, alone):
     """Some know no Ed25519, and some can make such a key and not store it. They still show everything."""
     await screen.run_in_first_tab(
         lambda page: page.add_init_script(f"{lacks} = () => {{ throw new Error('unknown'); }}")
@@ -470,7 +470,7 @@ async def test_a_browser_that_cannot_keep_a_key_says_so(lacks, screen, alone):
     assert screen.errors == []
 
 
-async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
+async def test_insecure_context_links_to_https_address(screen, alone):
     made = await alone.ask(lambda client: client.create_web_ui_link(), "operator")
 
     def opened(page: Page) -> str | None:
@@ -485,7 +485,7 @@ async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
 # Sessions
 
 
-async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
+async def test_expired_session_shows_signed_out_view(place, monkeypatch, screen):
     clock, init = ManualClock(0), SessionStore.__init__
     monkeypatch.setattr(SessionStore, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
     monkeypatch.setattr("comity.node.web_ui.events.HEARTBEAT_S", 0.2)
@@ -498,7 +498,7 @@ async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
         assert await screen.run_in_first_tab(lambda page: page.locator("nav").is_hidden())
 
 
-async def test_a_session_ends_between_two_requests(place, screen, houses):
+async def test_session_expiry_between_requests_shows_signed_out_view(place, screen, houses):
     """The page says so: after news on another view than *Waiting*, and after somebody signed in vain."""
     ended = {"code": "session_ended", "message": "there is no session, or it has ended"}
 
@@ -530,7 +530,9 @@ async def test_a_session_ends_between_two_requests(place, screen, houses):
     assert [each for each in screen.errors if "status of 401" not in each] == []
 
 
-async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: SharedBrowser) -> None:
+async def test_login_link_is_single_use_and_reuse_keeps_existing_session(
+    place: Path, at: SharedBrowser
+) -> None:
     with at.open_session() as first, at.open_session() as second:
         async with run_members_with_web_ui(place) as houses:
             made = await houses[SOUTH].call_api(lambda client: client.create_web_ui_link(), "reader")
@@ -554,7 +556,7 @@ async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Share
             await log_in(second, houses[SOUTH])
 
 
-async def test_the_end_of_a_session_leaves_a_newer_one(place, monkeypatch, screen):
+async def test_end_of_old_session_does_not_sign_out_newer_session(place, monkeypatch, screen):
     """Somebody comes in again in a second tab: the first goes on in that session, and in the next one."""
     monkeypatch.setattr("comity.node.web_ui.sessions.SESSIONS_MAX", 1)
 

@@ -60,7 +60,7 @@ def sessions(hours: int = DEFAULT_SESSION_HOURS) -> tuple[SessionStore, Times]:
     return SessionStore(times.clock, times.draw, hours), times
 
 
-def test_a_code_lets_in_once_and_not_for_long() -> None:
+def test_login_code_is_single_use_and_expires() -> None:
     held, times = sessions()
     code = held.create_login_code("operator")
     assert held.redeem_login_code("secret 7") is None
@@ -74,7 +74,7 @@ def test_a_code_lets_in_once_and_not_for_long() -> None:
 
 
 @pytest.mark.parametrize("hours", [DEFAULT_SESSION_HOURS, 7 * 24])
-def test_a_session_needs_both_secrets_and_ends(hours: int) -> None:
+def test_session_requires_cookie_and_key_and_expires(hours: int) -> None:
     held, times = sessions(hours)
     session = held.redeem_login_code(held.create_login_code("reader"))
     assert session is not None
@@ -103,7 +103,7 @@ def test_codes_and_sessions_are_bounded() -> None:
     assert held.find(opened[1].cookie, opened[1].key) is None
 
 
-def test_who_only_looks_ends_no_session_of_an_operator() -> None:
+def test_reader_sessions_do_not_evict_operator_sessions() -> None:
     held, _ = sessions()
     session, code = (
         held.redeem_login_code(held.create_login_code("operator")),
@@ -118,7 +118,7 @@ def test_who_only_looks_ends_no_session_of_an_operator() -> None:
     assert held.redeem_login_code(code) is not None
 
 
-def test_streams_are_bounded() -> None:
+def test_number_of_event_streams_is_bounded() -> None:
     watch = ChangeWatcher(None)  # nothing is looked at here
     held = [watch.subscribe() for _ in range(STREAMS_MAX)]
     for stream in held:
@@ -141,7 +141,9 @@ class FedWatch(ChangeWatcher):
         self.changed = trio.Event()
 
 
-async def test_a_slow_browser_hears_of_what_came_meanwhile(autojump_clock: trio.testing.MockClock) -> None:
+async def test_slow_browser_receives_change_that_occurred_during_send(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     watch, heard = FedWatch(), list[tuple[float, bytes]]()
 
     async def send(message: dict[str, Any]) -> None:
@@ -216,7 +218,7 @@ async def off(work: Any) -> Any:
     return await trio.to_thread.run_sync(work)
 
 
-async def test_what_is_not_from_here_is_refused(alone):
+async def test_rejects_cross_origin_and_wrong_host_requests(alone):
     """DNS rebinding, another origin, another port of this machine, a page that embeds ours: each by its sign."""
     visitor = await visit(alone)
     port, cookie = visitor.port, visitor.cookie
@@ -256,7 +258,7 @@ async def test_what_is_not_from_here_is_refused(alone):
         assert not code or said[1]["code"] == code, (path, changes)
 
 
-async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
+async def test_only_configured_public_address_is_accepted_behind_proxy(place: Path) -> None:
     """Behind a proxy the browser names the stated host, and the cookie of a session is bound to it."""
     home = create_coalition(place, (NORTH,))[NORTH]
     public = "https://comity.clinic-north.example"
@@ -291,7 +293,7 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_without_a_session_nothing_is_shown(alone):
+async def test_api_requires_session(alone):
     visitor = await visit(alone)
     for path in (
         "/api/people",
@@ -319,7 +321,7 @@ async def test_without_a_session_nothing_is_shown(alone):
 
 
 @pytest.mark.slow
-async def test_every_answer_tells_the_browser_what_it_may_do(alone):
+async def test_every_response_sets_security_headers(alone):
     link = str((await alone.ask(lambda client: client.create_web_ui_link(), "operator"))["link"])
     address, _, code = link.partition("#code=")
     visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
@@ -340,7 +342,7 @@ async def test_every_answer_tells_the_browser_what_it_may_do(alone):
         assert headers["cache-control"] == "no-store"
 
 
-async def test_requests_are_bounded(alone):
+async def test_rejects_oversized_and_malformed_requests(alone):
     visitor = await visit(alone)
     long = {"record": "A" * BODY_BYTES_MAX}
     assert await visitor.refusal("POST", "/api/records", long) == (413, "body_too_large")
@@ -352,7 +354,7 @@ async def test_requests_are_bounded(alone):
 
 
 @pytest.mark.slow
-async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(alone):
+async def test_incomplete_unauthenticated_requests_do_not_block_other_users(alone):
     """Any program of this machine reaches the port."""
     visitor = await visit(alone)
     where = f"127.0.0.1:{visitor.port}"
@@ -370,7 +372,7 @@ async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(alone)
 
 
 @pytest.mark.slow
-async def test_only_what_a_person_signs_is_taken(houses):
+async def test_accepts_only_record_kinds_that_people_sign(houses):
     visitor = await visit(houses[SOUTH])
     genesis = await houses[SOUTH].call_api(
         lambda client: client.get_record(client.get_coalition()["epoch_id"]), "reader"
@@ -390,7 +392,7 @@ async def test_only_what_a_person_signs_is_taken(houses):
 
 
 @pytest.mark.slow
-async def test_the_command_prints_a_link_for_who_may(alone):
+async def test_page_command_prints_login_link_for_role(alone):
     home = alone.home.path
     said = await off(lambda: run_comity("page", "--home", home))
     assert "http://127.0.0.1:" in said.output
@@ -400,7 +402,7 @@ async def test_the_command_prints_a_link_for_who_may(alone):
     assert (made["role"], made["seconds"]) == ("reader", 120)
 
 
-async def test_a_node_without_a_page_says_how_to_have_one(place: Path) -> None:
+async def test_page_command_explains_how_to_enable_web_ui(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,))) as houses:
         said = await off(lambda: run_comity("page", "--home", houses[NORTH].home.path, status=None))
         assert said.status == 1
@@ -408,7 +410,7 @@ async def test_a_node_without_a_page_says_how_to_have_one(place: Path) -> None:
         assert "[page]" in said.errors
 
 
-def test_the_page_listens_on_the_loopback_alone(place: Path) -> None:
+def test_web_ui_listen_address_must_be_loopback(place: Path) -> None:
     home: NodeDirectory = create_coalition(place, (NORTH,))[NORTH]
     text = home.config.read_text()
     assert '# listen = "127.0.0.1:8410"' in text
@@ -417,7 +419,7 @@ def test_the_page_listens_on_the_loopback_alone(place: Path) -> None:
         read_config(home.config)
 
 
-async def test_a_port_that_is_taken_ends_the_node_with_a_sentence(place: Path) -> None:
+async def test_port_in_use_stops_node_with_config_error(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -452,7 +454,7 @@ EMBEDS = """async (address) => {
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("browser")
-async def test_a_page_of_another_origin_gets_nothing(place: Path, at: SharedBrowser) -> None:
+async def test_page_from_other_origin_cannot_access_web_ui(place: Path, at: SharedBrowser) -> None:
     """Another program of this machine serves a page to the same browser, which sends our cookie along."""
     import threading
     from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

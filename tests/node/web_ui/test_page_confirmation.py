@@ -31,7 +31,7 @@ async def approvals(house: InProcessNode, intent: str) -> list[Any]:
     return rows
 
 
-async def test_one_answer_signs_once(screen, houses, asked):
+async def test_double_click_or_held_key_signs_at_most_once(screen, houses, asked):
     def second_click(page: Page) -> list[str]:
         """Of a double one on *Approve*, where the button that signs has come to stand by then."""
         open_intent(page, asked.intent)
@@ -59,7 +59,7 @@ async def test_one_answer_signs_once(screen, houses, asked):
     assert screen.errors == []
 
 
-async def test_the_title_and_the_question_are_of_what_was_signed(screen, asked):
+async def test_title_and_prompt_come_from_signed_record(screen, asked):
     """Not of what the node says beside it."""
 
     def another(route: Route) -> None:
@@ -86,7 +86,7 @@ async def test_the_title_and_the_question_are_of_what_was_signed(screen, asked):
     assert f"you approve {NORTH} creating pooled for the purpose survival_study," in asked_last
 
 
-async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, houses):
+async def test_prompt_closes_when_selected_credential_is_revoked(place, screen, houses):
     def choose(page: Page) -> None:
         open_intent(page, asked.intent)
         page.locator("#credential").select_option(chosen.id.hex())
@@ -111,7 +111,7 @@ async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, hous
     assert screen.errors == []
 
 
-async def test_who_went_on_before_the_answer_is_told_it(screen, houses, asked):
+async def test_failed_submission_is_reported_after_navigating_away(screen, houses, asked):
     """What somebody signed may not have arrived: whoever looks at something else by then has to know."""
 
     def sign_and_leave(page: Page) -> None:

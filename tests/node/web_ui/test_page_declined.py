@@ -42,7 +42,7 @@ def decline(page: Page, reason: str) -> str:
     return question
 
 
-async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: SharedBrowser) -> None:
+async def test_officer_declines_and_requester_sees_reason(place: Path, at: SharedBrowser) -> None:
     with at.open_session() as screen, at.open_session() as requester:
         async with run_members_with_web_ui(place) as houses:
             north, south = houses[NORTH], houses[SOUTH]
@@ -97,7 +97,7 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
             assert requester.errors == []
 
 
-async def test_who_declined_takes_it_back_or_approves(screen, houses, asked):
+async def test_officer_can_withdraw_decline_or_approve_later(screen, houses, asked):
     north = houses[NORTH]
 
     def taken_back(page: Page) -> None:
@@ -116,7 +116,7 @@ async def test_who_declined_takes_it_back_or_approves(screen, houses, asked):
     assert screen.errors == []
 
 
-async def test_what_is_being_written_and_chosen_outlives_news(place, screen, houses):
+async def test_form_input_survives_live_updates(place, screen, houses):
     north, south = houses[NORTH], houses[SOUTH]
     asked = await submit_deferred_step(north)
     await log_in(screen, south)

@@ -33,7 +33,7 @@ def as_fetch(route: Route) -> None:
     route.fulfill(json=uses | {"copies": [row | {"fetched": True} for row in uses["copies"]]})
 
 
-async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
+async def test_lineage_diagram_includes_partner_assets(screen, houses):
     north, south = houses[NORTH], houses[SOUTH]
     sidecar = await materialize_released_asset(north)
     await publish_automation_credential(south)
@@ -105,7 +105,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
     assert screen.errors == []
 
 
-async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, houses):
+async def test_column_is_labeled_withheld_only_if_record_confirms_it(screen, houses):
     def arrow(page: Page, version: str) -> str:
         page.evaluate("version => { location.hash = `#/lineage/${version}` }", version)
         page.locator(f"#a-{version[:16]}").wait_for()
@@ -161,7 +161,7 @@ def many(count: int) -> dict[str, Any]:
     }
 
 
-async def test_a_lineage_of_hundreds_is_drawn_in_part_and_listed(at, alone):
+async def test_large_lineage_is_partly_drawn_and_the_rest_listed(at, alone):
     with at.open_session(viewport={"width": 360, "height": 740}) as screen:
         await log_in(screen, alone)
 

@@ -17,7 +17,7 @@ HOSTILE = '<img src=x onerror="document.title=1">'
 MEASURES = [f"measure_{number:02}" for number in range(12)]
 
 
-async def test_the_overview_shows_each_column_of_an_export_with_its_state(place, screen):
+async def test_overview_shows_state_of_each_export_column(place, screen):
     export = Export(False, ("email", *MEASURES), replaced=("email",), withheld=("notes",))
     entries = (AssetRule("*/closed", "outgoing", export=export), AssetRule("*/open", "outgoing"))
     homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))

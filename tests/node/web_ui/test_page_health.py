@@ -14,7 +14,7 @@ from web_ui_actions import enable_web_ui, log_in, navigate_to
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-async def test_something_that_has_ended_stays_a_problem_with_its_command(place, screen):
+async def test_long_expired_token_is_shown_as_problem_with_renew_command(place, screen):
     homes = create_coalition(place, (NORTH,))
     enable_web_ui(homes[NORTH])
     issue_worker_token(

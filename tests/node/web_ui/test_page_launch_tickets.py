@@ -73,7 +73,7 @@ def signed(page: Page) -> str:
     return f"{shown}\n{page.locator('#named').inner_text()}"
 
 
-async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen):
+async def test_person_signs_launch_ticket_for_manually_launched_run(place, screen):
     homes = create_coalition(place, (NORTH,), policy=build_policy_body(RULES + TICKETED))
     enable_web_ui(homes[NORTH])
     async with run_connected_nodes(homes) as houses:

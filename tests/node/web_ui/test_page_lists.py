@@ -29,7 +29,7 @@ LIMITS = {
 }
 
 
-async def test_a_list_that_is_cut_says_so(place, monkeypatch, screen):
+async def test_truncated_lists_show_notice(place, monkeypatch, screen):
     for name, most in LIMITS.items():
         monkeypatch.setattr(f"comity.node.{name}", most)
 

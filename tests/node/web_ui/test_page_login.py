@@ -127,7 +127,7 @@ def unsigned(claims: dict[str, Any]) -> str:
     return ".".join(each.rstrip(b"=").decode() for each in parts) + "."
 
 
-def test_only_a_valid_id_token_logs_in(small: FakeOidcProvider) -> None:
+def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
     provider = OidcProvider(Path(), settings(small.issuer))
     kid, shared = small.key.kid, OctKey.import_key(small.key.as_dict(private=False)["x"])
     bad: list[tuple[str, Any, str]] = [
@@ -164,7 +164,7 @@ def test_only_a_valid_id_token_logs_in(small: FakeOidcProvider) -> None:
         provider.recheck_access(person)
 
 
-async def test_only_people_whom_the_settings_name_get_in(
+async def test_only_configured_groups_and_subjects_can_log_in(
     small: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     listed = {"login_groups": (), "login_subjects": ("ben", "anna@clinic.example")}
@@ -190,7 +190,7 @@ async def test_only_people_whom_the_settings_name_get_in(
             assert (session is not None) == gets_in, (changes, small.claims, user)
 
 
-async def test_a_person_in_too_many_groups_is_told_why(
+async def test_error_explains_groups_claim_omitted_by_provider(
     small: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
@@ -201,7 +201,7 @@ async def test_a_person_in_too_many_groups_is_told_why(
         assert await here.log_in()
 
 
-def test_the_request_suits_the_provider(small: FakeOidcProvider) -> None:
+def test_login_url_follows_provider_metadata(small: FakeOidcProvider) -> None:
     provider = OidcProvider(Path(), settings(small.issuer))
     assert "scope=openid+profile+offline_access" in provider.build_login_url({})
     small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
@@ -215,7 +215,7 @@ def test_the_request_suits_the_provider(small: FakeOidcProvider) -> None:
 
 
 @pytest.mark.slow
-def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place: Path) -> None:
+def test_provider_is_reachable_through_proxy_with_private_ca(place: Path) -> None:
     with (
         run_fake_provider("login.example", place) as small,
         run_proxy({"login.example:443": small.port}) as way,
@@ -230,7 +230,7 @@ def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place:
 # Sessions
 
 
-async def test_a_login_ends_only_in_the_browser_that_began_it(
+async def test_login_completes_only_in_browser_that_started_it(
     small: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     async with desk(small, mock_clock) as here:
@@ -259,7 +259,7 @@ async def test_a_login_ends_only_in_the_browser_that_began_it(
     ],
     ids=["disabled", "left the group", "left the group, without an ID token"],
 )
-async def test_a_person_whom_the_provider_refuses_loses_the_session(
+async def test_session_ends_when_provider_rejects_user(
     small: FakeOidcProvider, mock_clock: MockClock, change: dict[str, Any]
 ) -> None:
     async with desk(small, mock_clock) as here:
@@ -271,7 +271,7 @@ async def test_a_person_whom_the_provider_refuses_loses_the_session(
         await here.after(RECHECK_S / 2, lambda: here.sessions.find(session.cookie, session.key) is None)
 
 
-async def test_a_session_outlasts_a_short_failure_of_the_provider_and_no_long_one(
+async def test_session_survives_short_provider_outage_but_not_long_one(
     small: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     async with desk(small, mock_clock) as here:
@@ -290,7 +290,9 @@ async def test_a_session_outlasts_a_short_failure_of_the_provider_and_no_long_on
 
 
 @pytest.mark.slow
-async def test_logins_that_wait_hold_up_no_recheck(small: FakeOidcProvider, mock_clock: MockClock) -> None:
+async def test_pending_logins_do_not_block_session_rechecks(
+    small: FakeOidcProvider, mock_clock: MockClock
+) -> None:
     async with desk(small, mock_clock) as here:
         session = await here.log_in()
         ticket, asked = await here.begin()
@@ -306,7 +308,7 @@ async def test_logins_that_wait_hold_up_no_recheck(small: FakeOidcProvider, mock
 
 
 @pytest.mark.slow
-def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
+def test_login_sessions_are_bounded_and_do_not_evict_link_sessions() -> None:
     held = SessionStore(lambda: 0.0, hours=1)
     link, other = (
         held.redeem_login_code(held.create_login_code("operator")),
@@ -340,12 +342,12 @@ def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
         ),
     ],
 )
-def test_settings_that_let_in_too_many_or_nobody_are_refused(changes: dict[str, Any], why: str) -> None:
+def test_rejects_login_settings_that_admit_too_many_or_nobody(changes: dict[str, Any], why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         settings("https://login.example", **changes)
 
 
-def test_check_and_doctor_ask_the_provider(small: FakeOidcProvider, place: Path) -> None:
+def test_config_check_and_doctor_probe_provider(small: FakeOidcProvider, place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     with_login(home, small.issuer)
 
@@ -377,7 +379,7 @@ def test_check_and_doctor_ask_the_provider(small: FakeOidcProvider, place: Path)
 
 
 @pytest.mark.slow
-def test_a_backup_holds_no_client_secret_and_names_no_other_file_as_one(place: Path) -> None:
+def test_backup_omits_client_secret_and_restore_resets_its_path(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
     with_login(home, "https://login.example")
     run_comity("node", "backup", place / "backup", "--home", home.path)
@@ -403,7 +405,7 @@ async def fetch(url: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("browser")
-async def test_an_officer_logs_in_approves_and_is_disabled(
+async def test_officer_logs_in_approves_and_loses_access_when_disabled(
     place: Path, at: SharedBrowser, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind the manual's nginx. The provider is another site, and states groups only in its user information."""

@@ -44,7 +44,7 @@ ASK = """async (forms) => {
 }"""
 
 
-async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, screen) -> None:
+async def test_shows_why_write_was_blocked_for_its_values(place: Path, screen) -> None:
     entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("time",))),)
     homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
     enable_web_ui(homes[NORTH])
@@ -73,7 +73,7 @@ async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, scr
         assert screen.errors == []
 
 
-async def test_the_menu_has_one_line_on_a_laptop(screen, alone) -> None:
+async def test_menu_fits_on_one_line_at_laptop_width(screen, alone) -> None:
     await log_in(screen, alone)
 
     def measure(page: Page) -> list[list[bool]]:
@@ -85,7 +85,7 @@ async def test_the_menu_has_one_line_on_a_laptop(screen, alone) -> None:
     assert await screen.run_in_first_tab(measure) == [[True, True], [True, True]]
 
 
-async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, alone, monkeypatch) -> None:
+async def test_reader_downloads_verifiable_audit_report(place: Path, screen, alone, monkeypatch) -> None:
     await publish_automation_credential(alone)
     await materialize_output(
         alone, await submit_step(alone, build_step_request("patients", purpose="survival_study")), b"rows"
@@ -135,7 +135,7 @@ def in_two_coalitions():
         yield north, coalitions
 
 
-async def test_a_report_is_about_the_coalition_that_the_page_shows(in_two_coalitions, screen) -> None:
+async def test_downloaded_report_covers_selected_coalition(in_two_coalitions, screen) -> None:
     north, coalitions = in_two_coalitions
 
     def download(page: Page, coalition: str) -> bytes:

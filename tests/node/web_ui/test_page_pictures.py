@@ -94,7 +94,7 @@ def shrink(file: Path) -> None:
     assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
 
 
-async def test_the_pictures(place: Path, at: SharedBrowser, album: Album) -> None:
+async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, album: Album) -> None:
     with at.open_session(color_scheme="light", **WIDE) as screen:
         async with run_four_members(place) as houses:
             columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
@@ -168,7 +168,7 @@ async def test_the_pictures(place: Path, at: SharedBrowser, album: Album) -> Non
             assert shown_in_page() <= album.taken
 
 
-async def test_the_picture_of_a_lineage(place: Path, at: SharedBrowser, album: Album) -> None:
+async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album: Album) -> None:
     columns = {"name": "quasi_identifier", "email": "quasi_identifier", "time": "plain", "status": "plain"}
     export = AssetRule(
         "*/partner_export", "health", columns=tuple(ColumnClass(*column) for column in columns.items())

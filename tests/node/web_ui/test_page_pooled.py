@@ -103,7 +103,7 @@ def turn_many_rows(page):
     assert page.locator("tbody tr").count() == 200
 
 
-async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
+async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study, at):
     institute, north, person = study
 
     def visit(page):
@@ -140,7 +140,7 @@ async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
         await screen.run_in_first_tab(visit)
 
 
-async def test_the_page_shows_a_table_one_with_bars_for_percentages(study, at):
+async def test_table_one_shows_bars_only_for_percentages(study, at):
     def visit(page):
         study[0].comity("pool", "--describe", "visits", "--columns", "ward,days", "--sites", SOUTH)
         enter(page, study[0])
@@ -155,7 +155,7 @@ async def test_the_page_shows_a_table_one_with_bars_for_percentages(study, at):
         await screen.run_in_first_tab(visit)
 
 
-def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path):
+def test_commands_do_not_report_padded_sizes_or_false_failures(study, notifications, tmp_path):
     (institute, north, person), sql = study, TOTAL_SQL.format("visits")
     institute.comity("pool", sql, status=WAITS)
     question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)

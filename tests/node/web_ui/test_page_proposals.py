@@ -56,7 +56,7 @@ def propose(house: InProcessNode, file: CoalitionFile) -> str:
     return submit_draft(create_signing_context(house.home), file, reason="study_grows")["draft"]
 
 
-async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place, monkeypatch, screen):
+async def test_proposal_shows_its_changes_and_signers(place, monkeypatch, screen):
     async with run_members_with_web_ui(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         newcomer = create_member(place, EAST)

@@ -99,7 +99,7 @@ def vector(kind: str) -> Any:
 
 
 @pytest.mark.slow
-async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(screen, alone):
+async def test_browser_decoding_encoding_and_signing_match_vectors(screen, alone):
     known = json.loads((VECTORS / "encoding.json").read_text())
     assert len(known["accepted"]) > 30
     assert len(known["rejected"]) > 40
@@ -124,7 +124,7 @@ async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(screen, alo
 
 
 @pytest.mark.slow
-async def test_a_key_from_a_file_is_the_same_key(place, screen, alone):
+async def test_key_import_accepts_cli_pem_and_rejects_invalid_files(place, screen, alone):
     """A PEM that a command made is imported, and what is no such file is refused with a sentence."""
     create_key(place / "own.pem")
     create_key(place / "locked.pem", passphrase=b"secret")
@@ -188,7 +188,7 @@ async def test_a_key_from_a_file_is_the_same_key(place, screen, alone):
     assert kept == [False, "InvalidAccessError"]
 
 
-def test_the_page_shows_every_field_that_an_intent_has() -> None:
+def test_approval_view_shows_every_intent_field() -> None:
     """What is added to an intent is added to what an approver is shown."""
     text = (Path(page_views.__file__).parent / "static/approve.js").read_text()
     listed = dict(re.findall(r'^  (\w+): "([a-z_ ]+)",$', text, re.MULTILINE))

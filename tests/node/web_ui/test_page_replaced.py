@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 CHANGED = sha256(b"changed").hex()
 
 
-async def test_a_replaced_request_names_the_one_that_counts(place, screen):
+async def test_superseded_request_links_to_its_replacement(place, screen):
     async with run_members_with_web_ui(place) as houses:
         north, south, key = houses[NORTH], houses[SOUTH], place / "anna.pem"
         create_key(key)
@@ -85,7 +85,7 @@ async def test_a_replaced_request_names_the_one_that_counts(place, screen):
     assert [each for each in screen.errors if "net::" not in each] == []
 
 
-async def test_seven_tabs_learn_the_news_and_approve(place, screen, houses):
+async def test_live_updates_and_approval_work_with_seven_tabs(place, screen, houses):
     def quoted(page: Page) -> list[str]:
         texts = ["\u201eja\u201c und \u201cyes\u201d", "a\u201d says \u201cb"]
         return page.evaluate(

@@ -81,7 +81,7 @@ CASES: list[tuple[Any, str]] = [
 ]
 
 
-async def test_the_sentence_is_true_of_every_request(screen, alone):
+async def test_summary_is_accurate_for_every_kind_of_request(screen, alone):
 
     def say(page: Page) -> Any:
         return page.evaluate(SAY, [case for case, _ in CASES])

@@ -159,7 +159,7 @@ def cells(page: Page, part: str) -> list[list[str]]:
     return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
 
 
-async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, screen):
+async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(place, screen):
     async with clinic(place, str(place / "own")) as here:
         first = (await here.type("release", "show", "visits", "--json")).json
         assert first["parts"] == []
@@ -261,7 +261,7 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
     assert "who can approve this result can view its rows" in await here.refusal(request(officer, result))
 
 
-async def test_without_a_runner_the_records_are_shown_with_what_to_do(place: Path, at: SharedBrowser) -> None:
+async def test_without_runner_shows_metadata_and_setup_hint(place: Path, at: SharedBrowser) -> None:
     async with clinic(place) as here:
         said = await here.show("visits", status=1)
         assert 'data = ["DATA DIRECTORY"]' in said.errors

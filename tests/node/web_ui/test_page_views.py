@@ -78,7 +78,7 @@ def dishonest(case: EvaluationContext, judgement: Evaluation) -> Vote:
     return replace(made, judgements=(replace(one, outcome=outcome),))
 
 
-async def test_hostile_names_are_text(place, monkeypatch, screen):
+async def test_malicious_names_are_rendered_as_plain_text(place, monkeypatch, screen):
     """Of a run, a step, a job, a partition and a column nothing becomes an element, and nothing is unseen.
 
     Nor does the code of a cause that a member made up hide anything.
@@ -115,7 +115,7 @@ async def test_hostile_names_are_text(place, monkeypatch, screen):
         assert screen.errors == []
 
 
-async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, houses):
+async def test_approver_sees_step_effects_and_requester(place, screen, houses):
     sentences = {
         (True, False): "The requester states that the result can be rolled back.",
         (False, False): "The requester does not state that the result can be rolled back.",
@@ -161,7 +161,7 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, house
     assert screen.errors == []
 
 
-async def test_what_was_decided_is_told_vote_by_vote(place, screen):
+async def test_decision_view_lists_individual_votes(place, screen):
     async with run_four_members(place) as houses:
         north = houses[NORTH]
         await submit_step(north, build_step_request("forbidden/list", run="run-2"))
@@ -204,7 +204,7 @@ async def test_what_was_decided_is_told_vote_by_vote(place, screen):
         assert "guarded" in await screen.run_in_first_tab(unknown)
 
 
-async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
+async def test_shows_custom_rule_messages_from_policy(place, screen):
     words = {
         "dpo": "An officer reads what leaves the clinic.",
         "never": f"Nobody makes lists. {HOSTILE}",
@@ -245,7 +245,7 @@ async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
         assert screen.errors == []
 
 
-async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: SharedBrowser) -> None:
+async def test_invalidated_version_is_shown_with_remedy(place: Path, at: SharedBrowser) -> None:
     with at.open_session(viewport={"width": 360, "height": 740}) as screen:
         async with run_members_with_web_ui(
             place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
@@ -297,7 +297,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Sha
             assert screen.errors == []
 
 
-async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, houses):
+async def test_discarded_result_is_shown_with_reason(screen, houses):
     north = houses[NORTH]
     asked = await submit_step(north, build_step_request("plain/a"))
     start = await north.call_api(lambda client: client.start_output(StartRequest(asked.intent, "plain/a")))
@@ -317,7 +317,7 @@ async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, hou
     assert screen.errors == []
 
 
-async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
+async def test_withdrawn_intent_shows_no_approve_command(screen, houses):
     asked = await submit_deferred_step(houses[NORTH])
     await log_in(screen, houses[SOUTH])
 
@@ -339,7 +339,7 @@ async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
     assert screen.errors == []
 
 
-async def test_who_is_connected_is_shown_as_it_changes(place, screen):
+async def test_member_connection_status_updates_live(place, screen):
     async with run_four_members(place) as houses:
         await log_in(screen, houses[NORTH])
         await screen.run_in_first_tab(lambda page: navigate_to(page, "Members"))
@@ -363,7 +363,7 @@ async def test_who_is_connected_is_shown_as_it_changes(place, screen):
         assert cure == "Suggested command: comity coalition join FILE"
 
 
-async def test_what_waits_appears_by_itself(screen, houses):
+async def test_waiting_requests_appear_without_reload(screen, houses):
     await log_in(screen, houses[SOUTH])
     await screen.run_in_first_tab(lambda page: page.locator("text=Nothing is waiting.").wait_for())
     await submit_deferred_step(houses[NORTH])
@@ -405,7 +405,7 @@ async def test_what_waits_appears_by_itself(screen, houses):
     )
 
 
-async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, houses):
+async def test_run_with_missing_input_is_listed_with_reason(screen, houses):
     await log_in(screen, houses[NORTH])
     wanted = LaunchStepSpec("s", [OutputSpec("plain/a")], [InputSpec("patients")])
     form = LaunchRequest("dagster", f"r/{HOSTILE}", "study", CODE_DIGEST, [wanted], holds=True)
@@ -424,7 +424,7 @@ async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, hou
     assert screen.errors == []
 
 
-async def test_that_the_code_was_changed_in_between_is_shown(screen, houses):
+async def test_shows_code_change_between_requests(screen, houses):
     for code in (CODE_DIGEST, "ab" * 32):
         asked = build_step_request("pooled", code=code, wait_s=0.3)
         await submit_step(houses[NORTH], asked)
@@ -441,7 +441,7 @@ async def test_that_the_code_was_changed_in_between_is_shown(screen, houses):
     assert screen.errors == []
 
 
-async def test_two_tabs_show_the_same(place, screen, houses):
+async def test_two_tabs_stay_in_sync(place, screen, houses):
     asked = await submit_deferred_step(houses[NORTH])
     address = await log_in(screen, houses[SOUTH])
     await set_up_officer(screen, houses[SOUTH], place)

@@ -14,7 +14,7 @@ from audit_scenario import run_audit_scenario
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-async def test_a_report_is_one_file_that_fits_a_page_and_runs_nothing(
+async def test_html_report_is_self_contained_fits_page_and_has_no_scripts(
     place: Path, tmp_path: Path, at
 ) -> None:
     async with run_audit_scenario(place) as m:

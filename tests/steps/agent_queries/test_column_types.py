@@ -112,7 +112,7 @@ TABLES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-def test_a_table_is_queried_as_by_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
+def test_query_results_match_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
     expected = plain.register("t", table).sql(SHOWN).fetchall()
     assert Extract(tmp_path, table).rows(SHOWN) == expected
     assert Extract(tmp_path, stored(table)).rows(SHOWN) == expected
@@ -134,7 +134,9 @@ LOST_IN_ARROW = {"'01:00:00+02'::TIMETZ": pa.string(), "'101'::BIT": pa.string()
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(("value", "kind"), (VALUES | LOST_IN_ARROW).items(), ids=str)
-def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, value: str, kind: Any) -> None:
+def test_duckdb_types_survive_materialization_and_storage(
+    tmp_path: Path, plain: Any, value: str, kind: Any
+) -> None:
     sql = f"SELECT unnest([{value}, NULL]) AS x"
     expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
     made = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
@@ -145,14 +147,14 @@ def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, va
         assert Extract(tmp_path, table if "INTERVAL" in value else stored(table)).rows(SHOWN) == expected
 
 
-def test_make_keeps_arrays_as_lists_and_names_a_union(tmp_path: Path) -> None:
+def test_materialization_stores_arrays_as_lists_and_rejects_unions(tmp_path: Path) -> None:
     extract = Extract(tmp_path, pa.table({"n": [1]}))
     assert extract.made("SELECT unnest([[1, 2]::INT[2], NULL]) AS x")["x"].to_pylist() == [[1, 2], None]
     with pytest.raises(ValueError, match="column 'x' has type UNION"):
         extract.made("SELECT union_value(a := 1) AS x")
 
 
-def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
+def test_periods_and_bins_become_ordered_strings(tmp_path: Path) -> None:
     months = pd.PeriodIndex(["2026-02", None, "2026-01"], freq="M")
     frame = pd.DataFrame({"month": months, "age": pd.cut([100, 7, 20], [5, 18, 99, 120])})
     assert Extract(tmp_path, frame).rows("FROM t ORDER BY age") == [
@@ -172,7 +174,7 @@ def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
     ],
     ids=["decimal", "union"],
 )
-def test_a_column_that_cannot_arrive_is_named_and_others_are_served(tmp_path: Path, column: Any) -> None:
+def test_unsupported_column_raises_while_other_columns_are_queryable(tmp_path: Path, column: Any) -> None:
     extract = Extract(tmp_path, pa.table({"odd": column, "n": [7]}))
     assert extract.rows("SELECT n FROM t") == [(7,)]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'odd'\. Its type, .* is not supported"):
@@ -180,7 +182,7 @@ def test_a_column_that_cannot_arrive_is_named_and_others_are_served(tmp_path: Pa
 
 
 @pytest.mark.parametrize("kind", [pl.Object, pl.Int128])
-def test_a_type_that_only_polars_has_is_named(kind: Any) -> None:
+def test_polars_only_type_raises_error_with_column_name(kind: Any) -> None:
     with pytest.raises(UnwritableError, match="Column 'odd' has type"):
         convert_to_arrow(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
 
@@ -190,7 +192,7 @@ def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
 
 
 @pytest.mark.slow
-def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_path: Path) -> None:
+def test_partitions_must_share_one_category_order(tmp_path: Path) -> None:
     without_name = build_permitted_output(ALL.asset, ["x"], [])
     extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
     assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
@@ -200,12 +202,12 @@ def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("test", ["x >= 'medium'", "x > 'low'", "x = 'medium'", "x IN ('medium', 'low')"])
-def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: Any, test: str) -> None:
+def test_unused_category_does_not_affect_comparisons(tmp_path: Path, plain: Any, test: str) -> None:
     table, sql = risks("high", "low"), f"SELECT x FROM t WHERE {test} ORDER BY x"
     assert Extract(tmp_path, table).rows(sql) == plain.register("t", table).sql(sql).fetchall()
 
 
-def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> None:
+def test_enum_type_omits_categories_of_filtered_rows(tmp_path: Path) -> None:
     flagged = [CodedReason("without_flagged", {"column": "gone"})]
     table = risks(*RISKS).assign(gone=[False, True, False])
     extract = Extract(tmp_path, table, permitted=build_permitted_output(ALL.asset, [], flagged))
@@ -216,7 +218,7 @@ def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> 
     ]
 
 
-def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
+def test_pseudonymized_uuid_is_string(tmp_path: Path, plain: Any) -> None:
     terms, values = (
         [CodedReason("pseudonym", {"column": "x", "key": "own"})],
         PermitValues({"own": bytes(32)}),
@@ -228,13 +230,13 @@ def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("listed", "served"), [(["id", "n"], ["id", "n"]), (["n"], ["n"]), ([], ["n"])])
-def test_a_named_index_is_a_column_if_the_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
+def test_named_index_becomes_column_if_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
     frame = pd.DataFrame({"id": [4711], "n": [7]}).set_index("id")
     extract = Extract(tmp_path, frame, permitted=replace(ALL, columns=listed))
     assert [name for name, _ in extract.answer("FROM t", rows=1)["columns"]] == served
 
 
-def test_a_csv_file_has_the_types_that_its_quotes_tell(tmp_path: Path) -> None:
+def test_csv_column_types_are_inferred_from_quoting(tmp_path: Path) -> None:
     table = pa.table(
         {
             "code": ["250.1", "250.10"],
@@ -255,7 +257,7 @@ def test_a_csv_file_has_the_types_that_its_quotes_tell(tmp_path: Path) -> None:
         assert [kind for _, kind in extract.answer("FROM t", rows=1)["columns"]] == kinds
 
 
-def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path: Path) -> None:
+def test_duckdb_table_is_found_under_alias_with_types_preserved(tmp_path: Path) -> None:
     with duckdb.connect(tmp_path / "dbt.duckdb") as database:
         database.execute("CREATE VIEW a_broken AS SELECT error('no') AS n, 1 AS risk, 1 AS bits")
         database.execute("CREATE TABLE another AS SELECT 1 AS n, 1 AS risk, 1 AS bits")
@@ -273,7 +275,7 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
 
 
 @pytest.mark.slow
-def test_an_agent_reads_what_it_has_made_in_the_same_types() -> None:
+def test_agent_reads_its_own_result_with_same_types() -> None:
     with run_study_harness() as here:
         member = create_query_member(here)
         here.create_coalition("own", [member], POLICY, RULES)

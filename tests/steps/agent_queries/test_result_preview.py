@@ -80,7 +80,7 @@ def test_values_of_every_type_are_shown_and_compared_exactly(tmp_path: Path) -> 
     )
 
 
-def test_a_table_without_rows_has_no_groups(tmp_path: Path) -> None:
+def test_empty_table_has_no_groups(tmp_path: Path) -> None:
     version = stored(tmp_path, {"ward": pa.array([], pa.string()), "patient": pa.array([], pa.null())})
     parts = look(tmp_path, version, grouped_by=["ward"], person="patient", before=version)
     assert [parts[name].counts for name in ("groups", "changes")] == [
@@ -89,14 +89,14 @@ def test_a_table_without_rows_has_no_groups(tmp_path: Path) -> None:
     ]
 
 
-def test_a_cell_of_csv_is_its_text(tmp_path: Path) -> None:
+def test_csv_cells_are_shown_verbatim_as_strings(tmp_path: Path) -> None:
     version = stored(tmp_path, b'ward,"a\nb"\n007,""\nNA,\n', "visits.csv", "text/csv")
     parts = look(tmp_path, version)
     assert parts["rows"].rows == [["007", ""], ["NA", None]]
     assert parts["columns"].rows == [["ward", "string", "quasi_identifier"], ["a\nb", "string", ""]]
 
 
-def test_everything_that_is_cut_says_so(tmp_path: Path) -> None:
+def test_truncated_rows_columns_and_cells_are_indicated(tmp_path: Path) -> None:
     wide = {str(n): ["x" * (CELL_CHARS + 7)] * 25 for n in range(COLUMNS_SHOWN + 1)}
     parts = look(tmp_path, stored(tmp_path, wide))
     first = parts["rows"]
@@ -105,7 +105,7 @@ def test_everything_that_is_cut_says_so(tmp_path: Path) -> None:
     assert first.rows[0][0] == "x" * CELL_CHARS + "... (7 more characters)"
 
 
-def test_five_visits_of_one_patient_are_the_smallest_group(tmp_path: Path) -> None:
+def test_groups_are_ranked_by_distinct_persons_instead_of_rows(tmp_path: Path) -> None:
     visits = {"ward": ["a"] * 2 + ["b"] * 5 + [None], "patient": ["1", "2", "3", " 3", "3", "", None, None]}
     version = stored(tmp_path, visits)
     persons = look(tmp_path, version, grouped_by=["ward"], person="patient")["groups"]
@@ -119,7 +119,7 @@ def test_five_visits_of_one_patient_are_the_smallest_group(tmp_path: Path) -> No
     assert "No groups are shown" in look(tmp_path, version)["groups"].notes[0]
 
 
-def test_the_difference_counts_removed_rows_and_never_shows_them(tmp_path: Path) -> None:
+def test_diff_counts_removed_rows_without_showing_them(tmp_path: Path) -> None:
     before = stored(
         tmp_path, {"name": ["withdrawn", "a", "b"], "n": pa.array([1, 2, 3], pa.int32()), "x": [0] * 3}, KEPT
     )
@@ -139,7 +139,7 @@ def test_the_difference_counts_removed_rows_and_never_shows_them(tmp_path: Path)
 
 
 @pytest.mark.parametrize("bound", ["seconds", "memory_mb"])
-def test_a_table_beyond_the_settings_shows_its_first_rows_and_names_the_setting(
+def test_table_over_resource_limit_shows_first_rows_and_setting_to_increase(
     tmp_path: Path, bound: str
 ) -> None:
     version = stored(tmp_path, {"ward": [1]})
@@ -150,14 +150,14 @@ def test_a_table_beyond_the_settings_shows_its_first_rows_and_names_the_setting(
         assert f"Increase `{bound}`" in parts[name].notes[-1]
 
 
-def test_other_bytes_than_the_recorded_ones_show_nothing(tmp_path: Path) -> None:
+def test_file_that_differs_from_record_is_not_shown(tmp_path: Path) -> None:
     version = stored(tmp_path, b"ward\nnorth\n", "visits.csv", "text/csv")
     (tmp_path / "visits.csv").write_bytes(b"ward\nsouth\n")
     done = answer(tmp_path, version)
     assert (done.code, done.parts) == ("data_unreadable", [])
 
 
-def test_an_error_repeats_no_value_and_a_file_says_that_it_is_no_table(tmp_path: Path) -> None:
+def test_parse_error_leaks_no_values_and_non_table_file_is_reported(tmp_path: Path) -> None:
     done = answer(tmp_path, stored(tmp_path, b"a,b\nsecret\n", "visits.csv", "text/csv"))
     assert done.code == "data_unreadable"
     assert "secret" not in str(done)

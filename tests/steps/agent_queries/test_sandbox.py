@@ -56,7 +56,7 @@ print(json.dumps([walls, done]))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
-def test_the_walls_hold_against_any_code(tmp_path: Path) -> None:
+def test_sandbox_confines_arbitrary_code(tmp_path: Path) -> None:
     for name in ("tables", "work"):
         (tmp_path / name).mkdir()
     for name in ("tables/extract", "key"):
@@ -73,7 +73,7 @@ def test_the_walls_hold_against_any_code(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 @pytest.mark.parametrize("before", ["", "import duckdb; duckdb.execute('SET threads = 3')"])
-def test_every_thread_of_the_real_sandbox_is_confined(tmp_path: Path, before: str) -> None:
+def test_every_sandbox_thread_is_confined(tmp_path: Path, before: str) -> None:
     """DuckDB 1.4 and 1.5 have a connection with threads as soon as they are imported."""
     for name in ("tables", "work"):
         (tmp_path / name).mkdir()
@@ -96,7 +96,7 @@ def test_every_thread_of_the_real_sandbox_is_confined(tmp_path: Path, before: st
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
-def test_a_process_with_another_thread_runs_no_sql(tmp_path: Path) -> None:
+def test_sandbox_refuses_to_start_in_multithreaded_process(tmp_path: Path) -> None:
     program = f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n{TAKEN_OVER}"
     said = subprocess.run([sys.executable, "-P", "-c", program, tmp_path], capture_output=True, check=False)
     assert (said.stdout, b"cannot be confined" in said.stderr) == (b"", True)
@@ -105,7 +105,7 @@ def test_a_process_with_another_thread_runs_no_sql(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("column", "header"), [(1, "x86_64-linux-gnu/asm/unistd_64.h"), (2, "asm-generic/unistd.h")]
 )
-def test_the_numbers_of_system_calls_are_those_of_the_kernel(column: int, header: str) -> None:
+def test_syscall_numbers_match_kernel_headers(column: int, header: str) -> None:
     path = Path("/usr/include", header)
     if not path.exists() or platform.system() != "Linux":
         pytest.skip("this machine lacks the headers of the kernel")
@@ -170,7 +170,7 @@ def answer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., d
 
 
 @pytest.mark.slow
-def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) -> None:
+def test_column_sources_include_every_input_that_affects_values(answer: Callable[..., dict]) -> None:
     statements = {form.replace("{0!r}", "'x'").format(item) for form, item in itertools.product(FORMS, ITEMS)}
     for sql in sorted(statements):
         notes, rows = answer(sql)["notes"], answer(sql, rows=99)["rows"]
@@ -183,7 +183,7 @@ def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) 
                     assert name in note["sources"], (sql, note)
 
 
-def test_an_alias_is_not_the_column_of_its_name() -> None:
+def test_alias_shadowing_column_resolves_to_aliased_source() -> None:
     # Earlier versions of DuckDB do not run it.
     assert (
         "c"
@@ -192,7 +192,7 @@ def test_an_alias_is_not_the_column_of_its_name() -> None:
 
 
 @pytest.mark.parametrize("sql", ["SELECT S.* FROM t", "FROM t, t AS u"])
-def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
+def test_sources_are_traced_when_output_column_names_collide(tmp_path: Path, sql: str) -> None:
     pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")
     pq.write_table(pa.table({"s_1": [1]}), tmp_path / "v.parquet")
     views = [[[name], [str(tmp_path / f"{name}.parquet")]] for name in "tv"]
@@ -210,9 +210,7 @@ def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
         ("WITH u AS (SELECT a, b FROM t) SELECT a, b FROM u", [["a"], ["b"]]),
     ],
 )
-def test_a_plain_statement_has_no_further_sources(
-    answer: Callable[..., dict], sql: str, wanted: list
-) -> None:
+def test_simple_statement_has_no_extra_sources(answer: Callable[..., dict], sql: str, wanted: list) -> None:
     assert [note["sources"] for note in answer(sql)["notes"]] == wanted
 
 
@@ -229,5 +227,5 @@ def test_a_plain_statement_has_no_further_sources(
         ('DESCRIBE "x.example/y"', [["x.example/y"]]),
     ],
 )
-def test_the_tables_of_a_statement(tmp_path: Path, sql: str, names: list) -> None:
+def test_referenced_tables_are_extracted_from_statement(tmp_path: Path, sql: str, names: list) -> None:
     assert sorted(Sandbox(tmp_path, 256, 1).run_job(sql)["names"]) == names

@@ -14,7 +14,7 @@ from comity.steps.dbt import internals
 
 
 @pytest.mark.slow
-def test_this_dbt_has_every_name_with_its_parameters() -> None:
+def test_installed_dbt_has_required_internals_and_signatures() -> None:
     internals.require_supported_dbt()
 
 
@@ -26,7 +26,7 @@ def test_this_dbt_has_every_name_with_its_parameters() -> None:
         ("ModelRunner.execute(self, model)", "it requires the additional parameter 'manifest'"),
     ],
 )
-def test_another_dbt_is_named_with_the_versions_that_fit(
+def test_incompatible_dbt_error_lists_supported_versions(
     use: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(internals.REQUIRED_DBT_APIS, "dbt.task.run", (use,))
@@ -55,7 +55,7 @@ def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
     internals.install_enforcement_hooks(Heard(calls))
 
 
-def test_a_model_is_held_whatever_else_dbt_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_hooks_run_when_dbt_passes_extra_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     from dbt.task.run import ModelRunner
 
     def newer(
@@ -73,7 +73,7 @@ def test_a_model_is_held_whatever_else_dbt_passes(monkeypatch: pytest.MonkeyPatc
     assert said == ["before", "model.a.b", "after"]
 
 
-def test_the_second_view_of_a_latest_version_replaces_no_other_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latest_version_pointer_view_cannot_replace_another_model(monkeypatch: pytest.MonkeyPatch) -> None:
     from dbt.task.run import ModelRunner
     from dbt_common.exceptions import DbtRuntimeError
 
@@ -119,7 +119,7 @@ class Heard:
         return ""
 
 
-def test_every_kind_of_model_is_built_by_the_methods_that_are_replaced() -> None:
+def test_models_seeds_and_snapshots_build_through_patched_methods() -> None:
     from dbt.task.build import BuildTask
     from dbt.task.run import ModelRunner
     from dbt.task.seed import SeedRunner
@@ -131,14 +131,14 @@ def test_every_kind_of_model_is_built_by_the_methods_that_are_replaced() -> None
     assert {SeedRunner, SnapshotRunner, ModelRunner} <= set(BuildTask.RUNNER_MAP.values())
 
 
-def test_every_task_selects_through_the_method_that_is_replaced() -> None:
+def test_node_selection_goes_through_patched_method() -> None:
     from dbt.graph.selector import NodeSelector, ResourceTypeSelector
 
     assert ResourceTypeSelector.get_selected is NodeSelector.get_selected
     assert "self.get_selected(" in inspect.getsource(NodeSelector.get_graph_queue)
 
 
-def test_a_result_is_reported_after_the_model_was_held() -> None:
+def test_dbt_reports_result_only_after_model_execution() -> None:
     from dbt.task.base import BaseRunner
 
     source = inspect.getsource(BaseRunner.run_with_hooks)

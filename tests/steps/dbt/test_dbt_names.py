@@ -36,17 +36,17 @@ def keys(database: str, **settings: Any) -> set[str]:
         ("Ärzte", "Ärzte"),
     ],
 )
-def test_keys_are_read_as_sql(database: str, key: Any, expected: str) -> None:
+def test_unique_keys_are_parsed_as_sql(database: str, key: Any, expected: str) -> None:
     found = keys(database, unique_key=key)
     assert found == ({'a "b"'} if '"b"' in expected else set(expected.split()))
 
 
-def test_a_quoted_name_is_another_name_in_postgresql_alone() -> None:
+def test_quoted_identifier_is_case_sensitive_only_in_postgresql() -> None:
     assert keys("postgres", unique_key='"PATIENT"') == {"PATIENT"}
     assert keys("duckdb", unique_key='"PATIENT"') == {"patient"}
     assert keys("postgres", unique_key="p" * 70) == {"p" * 63}
 
 
-def test_conditions_by_which_rows_are_found_name_columns_too() -> None:
+def test_columns_in_incremental_predicates_count_as_keys() -> None:
     found = keys("postgres", incremental_predicates=["DBT_INTERNAL_DEST.Day > current_date - 7"])
     assert "day" in found

@@ -21,12 +21,12 @@ PLAN = DbtPlan(
 BUILT = ModelResult("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
 
 
-def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_plan_round_trips_through_file(tmp_path: Path) -> None:
     write_plan(tmp_path / "plan", PLAN)
     assert read_plan(tmp_path / "plan") == PLAN
 
 
-def test_the_last_line_of_a_model_counts_and_each_line_is_read_once(tmp_path: Path) -> None:
+def test_results_are_read_incrementally_and_last_line_per_model_wins(tmp_path: Path) -> None:
     path = tmp_path / "results"
     results = ModelResultsFile(path)
     assert results.read_latest() == {}
@@ -40,7 +40,7 @@ def test_the_last_line_of_a_model_counts_and_each_line_is_read_once(tmp_path: Pa
 
 
 @pytest.mark.parametrize("text", [None, "", "{", "[]", '{"models": {}}'])
-def test_a_bad_plan_ends_the_process_before_dbt_starts(tmp_path: Path, text: str | None) -> None:
+def test_invalid_plan_exits_before_dbt_starts(tmp_path: Path, text: str | None) -> None:
     if text is not None:
         (tmp_path / "plan").write_text(text)
     with pytest.raises(SystemExit) as ended:

@@ -48,7 +48,7 @@ def target_of(adapter):
 @pytest.mark.parametrize(
     "adapter", ["duckdb", pytest.param("postgres", marks=pytest.mark.xdist_group("postgresql")), "spark"]
 )
-def test_an_adapter_searches_and_samples(adapter, tmp_path):
+def test_adapter_scans_for_contacts_and_profiles_columns(adapter, tmp_path):
     dbt_projects.write_project(tmp_path, {"type": adapter, "schema": "shop", **target_of(adapter)}, {})
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, adapter],

@@ -90,7 +90,7 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place_in_row", range(10))
-def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: int) -> None:
+def test_listed_id_is_filtered_out_in_every_format(tmp_path: Path, place_in_row: int) -> None:
     entries = [row[place_in_row % len(row)] for row in SPELLINGS]
     home, digest = indexed(tmp_path, entries)
     values = PermitValues(lists={"them": load_filter_list_values(home, digest, match_any_spelling=True)})
@@ -104,7 +104,7 @@ def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: 
         assert search_subject_index(home, digest, text) == ("id", text in exact)
 
 
-def test_a_list_of_an_earlier_release_has_to_be_made_again(tmp_path: Path) -> None:
+def test_list_from_earlier_release_must_be_rebuilt_to_match_any_format(tmp_path: Path) -> None:
     home, digest = indexed(tmp_path, ["4712"], is_old=True)
     with pytest.raises(ConfigError, match="created by an earlier version of Comity"):
         load_filter_list_values(home, digest, match_any_spelling=True)
@@ -113,7 +113,7 @@ def test_a_list_of_an_earlier_release_has_to_be_made_again(tmp_path: Path) -> No
     assert not load_filter_list_values(*indexed(tmp_path, [], is_old=True), match_any_spelling=True).hashes
 
 
-def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
+def test_enum_type_does_not_leak_values_of_filtered_rows() -> None:
     with duckdb.connect(config={"threads": 1}) as database:
         database.execute("create type who as enum ('Ada', 'O''Hara), x')")
         rows = "select n, [n] as l, {'a b': n} as s, n as e, n as w, n = 'Ada' as f"
@@ -139,7 +139,7 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
         (pd.to_datetime(["1984-03-12", None], utc=True), "coarser", {"to": "month"}),
     ],
 )
-def test_pandas_gets_a_replaced_column_in_its_new_type(column: Any, code: str, more: dict[str, str]) -> None:
+def test_transformed_pandas_column_gets_its_new_dtype(column: Any, code: str, more: dict[str, str]) -> None:
     frame = pd.DataFrame({"x": column, "n": pd.array([1, 2], "Int8")})
     terms, values = [CodedReason(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)

@@ -213,7 +213,7 @@ def warehouse(
         connection.close()
 
 
-def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(warehouse: Warehouse) -> None:
+def test_unrestricted_model_digest_matches_pandas_digest(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.visits"]
     rows, names = warehouse.rows("select * from main.visits"), warehouse.columns("main.visits")
     frame = pd.DataFrame.from_records(rows, columns=names, coerce_float=True)
@@ -223,7 +223,7 @@ def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(wareho
     assert built.problem is None
 
 
-def test_a_model_has_the_name_that_openlineage_gives_it(warehouse: Warehouse) -> None:
+def test_model_dataset_follows_openlineage_naming(warehouse: Warehouse) -> None:
     place = warehouse.first.built["model.shop.visits"].dataset
     cursor = warehouse.connection.cursor()
     cursor.execute("select current_database()")
@@ -243,19 +243,19 @@ def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
     assert warehouse.columns("main.prepared") == ["id"]
 
 
-def test_a_model_that_reads_a_withheld_column_names_the_permit_that_withholds_it(
+def test_error_for_reading_withheld_column_identifies_permit(
     warehouse: Warehouse,
 ) -> None:
     assert "the permit for clinic/it withholds column 'name'" in warehouse.error("reads_named")
 
 
-def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
+def test_dbt_test_on_withheld_column_only_warns(warehouse: Warehouse) -> None:
     found = {name.rpartition(".")[0]: said for name, said in warehouse.first.results.items()}
     assert found["test.shop.unique_named_id"][0] == "pass"
     assert found["test.shop.unique_named_name"][0] == "warn"
 
 
-def test_a_contract_keeps_the_shape_without_withheld_values(warehouse: Warehouse) -> None:
+def test_contracted_model_retains_withheld_columns_as_null(warehouse: Warehouse) -> None:
     assert warehouse.rows("select id, name from main.promised") == [(1, None)]
     assert warehouse.first.built["model.shop.promised"].columns == ["id"]
     assert "withholds 'name', which violates the not_null constraint" in warehouse.error("strict")
@@ -275,7 +275,7 @@ def test_explains_a_custom_constraint_after_the_build_fails(warehouse: Warehouse
     assert "A failed build leaves any existing table in place" in warehouse.error("custom")
 
 
-def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Warehouse) -> None:
+def test_python_model_with_undeclared_columns_is_not_built(warehouse: Warehouse) -> None:
     if warehouse.kind == "duckdb":
         refused = warehouse.first.built["model.shop.program"].problem
         assert refused.code == "restriction_not_enforceable"
@@ -283,7 +283,7 @@ def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Wareho
     assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'program'")
 
 
-def test_small_groups_and_low_numbers_are_never_built(warehouse: Warehouse) -> None:
+def test_small_groups_and_low_counts_are_filtered_out(warehouse: Warehouse) -> None:
     grouped, counted = (warehouse.first.built[f"model.shop.{name}"] for name in ("grouped", "counted"))
     assert warehouse.columns("main.grouped") == ["id", "amount"]
     assert sorted(warehouse.rows("select id from main.grouped")) == [(n,) for n in range(1, 12) if n % 3]
@@ -292,33 +292,33 @@ def test_small_groups_and_low_numbers_are_never_built(warehouse: Warehouse) -> N
     assert (counted.rows, counted.rows_withheld) == (9, 3)
 
 
-def test_an_unknown_obligation_refuses_the_model_and_skips_those_below(warehouse: Warehouse) -> None:
+def test_unknown_obligation_refuses_model_and_skips_downstream(warehouse: Warehouse) -> None:
     assert warehouse.first.built["model.shop.unknown"].problem.code == "restriction_not_enforceable"
     assert "only_on_sundays" in warehouse.error("unknown")
     assert warehouse.first.results["model.shop.below_unknown"][0] == "skipped"
     assert "model.shop.below_unknown" not in warehouse.first.built
 
 
-def test_models_that_are_left_out_take_everything_below_them_along(warehouse: Warehouse) -> None:
+def test_excluding_model_also_excludes_downstream_nodes(warehouse: Warehouse) -> None:
     names = " ".join(warehouse.first.results)
     assert "secret" not in names
     assert "passing" not in names
     assert "unique_visits_id" in names
 
 
-def test_a_model_that_nobody_has_asked_for_is_not_built(warehouse: Warehouse) -> None:
+def test_model_missing_from_intent_is_not_built(warehouse: Warehouse) -> None:
     assert "context=context" in warehouse.error("unasked")
     assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'unasked'")
 
 
-def test_seeds_are_built_whole_or_not_at_all(warehouse: Warehouse) -> None:
+def test_seeds_are_built_only_if_unrestricted(warehouse: Warehouse) -> None:
     assert warehouse.first.built["seed.shop.codes"].rows == 2
     refused = warehouse.first.built["seed.shop.codes_in_part"].problem
     assert refused.code == "restriction_not_enforceable"
     assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'codes_in_part'")
 
 
-def test_columns_of_a_hook_are_taken_out_of_reach(warehouse: Warehouse) -> None:
+def test_unpermitted_column_added_by_hook_is_moved_to_withheld_table(warehouse: Warehouse) -> None:
     problem = warehouse.first.built["model.shop.hooked"].problem
     assert problem.code == "staged_column_not_permitted"
     assert "hooked__comity_withheld" in problem.message
@@ -326,19 +326,19 @@ def test_columns_of_a_hook_are_taken_out_of_reach(warehouse: Warehouse) -> None:
     assert warehouse.rows("select id, extra from main.hooked") == [(1, None)]
 
 
-def test_a_table_that_is_kept_keeps_its_shape_without_withheld_values(warehouse: Warehouse) -> None:
+def test_incremental_table_retains_withheld_columns_as_null(warehouse: Warehouse) -> None:
     assert sorted(warehouse.rows("select id, name from main.shaped")) == [(1, None), (2, None)]
     built = warehouse.second.built["model.shop.shaped"]
     assert (built.columns, built.columns_withheld, built.rows) == (["id"], ["name"], 2)
 
 
-def test_a_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
+def test_withheld_unique_key_is_matched_case_insensitively(warehouse: Warehouse) -> None:
     problem = warehouse.second.built["model.shop.keyed"].problem
     assert "withholds column 'id', which dbt uses to match existing rows" in problem.message
     assert warehouse.rows("select id, n from main.keyed") == [(1, 2)]
 
 
-def test_a_model_that_computes_with_a_withheld_column_of_its_own_table_is_refused(
+def test_model_reading_withheld_column_from_own_table_is_refused(
     warehouse: Warehouse,
 ) -> None:
     for name in ("since", "unseen"):
@@ -347,7 +347,7 @@ def test_a_model_that_computes_with_a_withheld_column_of_its_own_table_is_refuse
         assert warehouse.rows(f"select id, day from main.{name}") == [(1, 2)]
 
 
-def test_columns_are_compared_as_the_database_does(warehouse: Warehouse) -> None:
+def test_column_name_matching_follows_database_case_rules(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.spelled"]
     if warehouse.kind == "duckdb":
         assert warehouse.columns("main.spelled") == ["Id", "name"]
@@ -357,7 +357,7 @@ def test_columns_are_compared_as_the_database_does(warehouse: Warehouse) -> None
         assert built.columns_withheld == ["Id"]
 
 
-def test_older_excess_is_taken_out_of_reach_and_kept(warehouse: Warehouse) -> None:
+def test_existing_withheld_values_are_moved_to_restricted_table(warehouse: Warehouse) -> None:
     built = warehouse.second.built["model.shop.growing"]
     assert "growing__comity_withheld" in built.set_aside
     assert warehouse.second.results["model.shop.growing"][0] == "success"
@@ -372,7 +372,7 @@ def test_older_excess_is_taken_out_of_reach_and_kept(warehouse: Warehouse) -> No
         assert warehouse.rows(readable.format("reads_growing")) == [(True,)]
 
 
-def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
+def test_materialized_view_is_refused_without_full_refresh(warehouse: Warehouse) -> None:
     status, message = warehouse.second.results["model.shop.refreshed"]
     if warehouse.kind == "duckdb":
         assert warehouse.columns("main.refreshed") == ["id"]
@@ -381,7 +381,7 @@ def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Wareh
         assert "--full-refresh" in message
 
 
-def test_a_snapshot_keeps_the_columns_of_dbt(warehouse: Warehouse) -> None:
+def test_snapshot_retains_dbt_metadata_columns(warehouse: Warehouse) -> None:
     assert warehouse.columns("main.history")[:2] == ["id", "region"]
     assert "dbt_valid_from" in warehouse.columns("main.history")
     for run in (warehouse.first, warehouse.second):
@@ -389,7 +389,7 @@ def test_a_snapshot_keeps_the_columns_of_dbt(warehouse: Warehouse) -> None:
         assert (built.columns, built.rows, built.problem) == (["id", "region"], 12, None)
 
 
-def test_batches_are_narrowed_one_by_one(warehouse: Warehouse) -> None:
+def test_microbatch_model_withholds_columns_in_each_batch(warehouse: Warehouse) -> None:
     if getattr(warehouse.connection, "server_version", 150_000) < 150_000:
         assert "syntax error at or near" in warehouse.first.output
         pytest.skip("dbt's batches need MERGE, which came with PostgreSQL 15")
@@ -397,7 +397,7 @@ def test_batches_are_narrowed_one_by_one(warehouse: Warehouse) -> None:
     assert (built.columns, built.columns_withheld, built.rows) == (["made"], ["name"], 3)
 
 
-def test_the_statistics_of_a_reduced_table_lose_its_withheld_values(warehouse: Warehouse) -> None:
+def test_postgresql_statistics_drop_withheld_values(warehouse: Warehouse) -> None:
     if warehouse.kind == "postgres":
         samples = (
             "select most_common_vals::text from pg_stats where (tablename, attname) = ('growing', 'name')"

@@ -130,21 +130,21 @@ def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
         yield Warehouse(database, tmp_path)
 
 
-def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
+def test_materialized_view_is_refused_without_full_refresh(warehouse: Warehouse) -> None:
     view = Settings("materialized_view")
     warehouse.build("select 1 as id", view, anew=True)
     with pytest.raises(DbtRuntimeError, match=r"column 'name'.* Run dbt with --full-refresh"):
         warehouse.build("select 1 as id", view)
 
 
-def test_a_withheld_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
+def test_withheld_unique_key_is_matched_case_insensitively(warehouse: Warehouse) -> None:
     with pytest.raises(DbtRuntimeError, match="withholds column 'ID', which dbt uses to match existing rows"):
         warehouse.build(
             'select 1 as "ID", 2 as name', Settings("incremental", unique_key="Id"), permitted="name"
         )
 
 
-def test_a_query_that_computes_with_a_withheld_column_of_its_own_table_is_refused(
+def test_query_reading_withheld_column_from_own_table_is_refused(
     warehouse: Warehouse,
 ) -> None:
     sql = "select 2 as id, 'q' as name where 3 > (select count({}) from main.b)"
@@ -155,7 +155,7 @@ def test_a_query_that_computes_with_a_withheld_column_of_its_own_table_is_refuse
         warehouse.build(sql.format("name"), Settings("incremental"))
 
 
-def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Warehouse) -> None:
+def test_withheld_values_in_existing_table_are_nulled_in_place(warehouse: Warehouse) -> None:
     warehouse.database.execute("create index by_id on b (id)")
     warehouse.build("select 2 as id", Settings("incremental"))
     found = warehouse.database.execute("select b.*, c.* from b, b__comity_withheld as c").fetchall()
@@ -170,7 +170,7 @@ def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Wa
         ("select 1 as id, 2 as more", "execute", "does not allow column 'more'"),
     ],
 )
-def test_with_another_adapter_a_model_is_refused_before_it_is_built(
+def test_unsupported_adapter_refuses_restricted_model_before_build(
     warehouse: Warehouse, sql: str, mode: str, said: str
 ) -> None:
     with pytest.raises(
@@ -180,7 +180,7 @@ def test_with_another_adapter_a_model_is_refused_before_it_is_built(
 
 
 @pytest.mark.parametrize(("materialized", "keeps_rows"), [("table", False), ("dynamic_table", True)])
-def test_with_another_adapter_a_whole_model_is_recorded_without_a_digest(
+def test_unsupported_adapter_records_unrestricted_model_without_digest(
     warehouse: Warehouse, materialized: str, *, keeps_rows: bool
 ) -> None:
     sql = "select 1 as id, 'p' as name"
@@ -195,24 +195,24 @@ def test_with_another_adapter_a_whole_model_is_recorded_without_a_digest(
     )
 
 
-def test_an_older_table_may_keep_an_emptied_enum(warehouse: Warehouse) -> None:
+def test_existing_table_may_retain_nulled_enum_column(warehouse: Warehouse) -> None:
     warehouse.database.execute("alter table b alter name type enum('p')")
     warehouse.build("select 2 as id", Settings("incremental"))
     assert warehouse.built().columns == ["id"]
 
 
 @pytest.mark.slow
-def test_a_full_refresh_does_not_rebuild_a_snapshot(warehouse: Warehouse) -> None:
+def test_full_refresh_still_nulls_withheld_values_in_existing_snapshot(warehouse: Warehouse) -> None:
     warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
     assert warehouse.database.execute("from b").fetchall() == [(1, None)]
 
 
-def test_the_type_of_an_emptied_column_lists_no_values(warehouse: Warehouse) -> None:
+def test_nulled_enum_column_is_cast_to_varchar(warehouse: Warehouse) -> None:
     warehouse.build("select 1 as id, 'Ada'::enum('Ada') as name", Settings("table", indexes="name"))
     assert warehouse.database.sql(warehouse.narrowed).types == ["INTEGER", "VARCHAR"]
 
 
-def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_above(
+def test_existing_values_in_column_now_withheld_upstream_are_refused(
     warehouse: Warehouse,
 ) -> None:
     warehouse.build("select 2 as id", Settings("incremental"), permitted="")
@@ -222,12 +222,12 @@ def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_ab
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
-def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
+def test_nested_fields_are_refused_before_build(warehouse: Warehouse, sql: str) -> None:
     with pytest.raises(DbtRuntimeError, match="Comity: north/b: Column 'id' contains nested fields"):
         warehouse.build(sql, Settings("view"))
 
 
-def test_nested_fields_of_a_hook_are_taken_back(warehouse: Warehouse) -> None:
+def test_nested_fields_added_by_hook_are_refused_and_nulled(warehouse: Warehouse) -> None:
     warehouse.build("select 1 as id", Settings("table"))
     warehouse.database.execute("create or replace table b as select {'name': 'p'} as id")
     with pytest.raises(DbtRuntimeError, match="Column 'id' contains nested fields"):

@@ -178,7 +178,7 @@ def in_memory(result: Any) -> tuple[list[Any], int]:
 
 
 @pytest.mark.slow
-def test_every_way_gives_the_same_table(
+def test_all_backends_produce_same_table(
     databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     """An ordinary run skips an example with several rows if each obligation has met its column before."""
@@ -231,19 +231,19 @@ def term(code: str, **more: Any) -> list[CodedReason]:
 
 
 @pytest.mark.slow
-def test_a_query_with_other_values_at_each_read_loses_no_row(database: Database) -> None:
+def test_nondeterministic_query_loses_no_rows(database: Database) -> None:
     rows, withheld = database.build(
         "select random() as a from generate_series(1, 9)", term("coarser", step=5)
     )
     assert (rows, withheld) == ([(0.0,)] * 9, 0)
 
 
-def test_a_collation_does_not_merge_values(databases: dict[str, Database]) -> None:
+def test_filter_list_ignores_case_insensitive_collation(databases: dict[str, Database]) -> None:
     sql = "select a collate nocase as a from (values ('ab'), ('AB')) as given(a)"
     assert databases["duckdb"].build(sql, term("only_listed", list="them")) == ([("ab",)], 1)
 
 
-def test_a_rounded_value_that_exceeds_its_type_is_refused_or_gets_a_wider_one(database: Database) -> None:
+def test_rounding_overflow_is_refused_or_widens_type(database: Database) -> None:
     given = "select cast(-9.1234 as decimal(5, 4)) as a", term("coarser", step=100)
     if database.kind == "postgres":
         assert database.build(*given) == ([(-100,)], 0)
@@ -253,7 +253,7 @@ def test_a_rounded_value_that_exceeds_its_type_is_refused_or_gets_a_wider_one(da
     assert "1234" not in str(refused.to_json)
 
 
-def test_an_enum_is_a_text(database: Database) -> None:
+def test_enum_is_treated_as_string(database: Database) -> None:
     database.run("create type mood as enum ('glad', 'sad')")
     assert database.build("select cast('sad' as mood) as a", term("coarser", first=1)) == ([("s",)], 0)
 
@@ -272,7 +272,7 @@ def test_an_enum_is_a_text(database: Database) -> None:
         ),
     ],
 )
-def test_a_refusal_names_the_column_and_no_value(
+def test_refusal_reports_column_without_leaking_values(
     database: Database, value: str, terms: Any, said: str, tmp_path: Path
 ) -> None:
     plan = DbtPlan(
@@ -301,7 +301,7 @@ def test_a_refusal_names_the_column_and_no_value(
         ("select 1 as a", {"sql_header": "set timezone = 'UTC';"}, "pre_hook"),
     ],
 )
-def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure: str) -> None:
+def test_pseudonymized_model_must_be_fully_rebuilt(sql: str, settings: Any, cure: str) -> None:
     model = Database("duckdb", None).create_model(sql, exists=True, **settings)
     with pytest.raises(
         UnwritableError, match=f"pseudonym, so the table must be fully rebuilt.*{cure}.*remains unchanged"
@@ -313,7 +313,7 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
     "terms",
     [term("pseudonym"), term("coarser", first=1), term("fixed"), term("without_listed", list="them")],
 )
-def test_original_values_in_a_built_table_are_found(database: Database, terms: Any) -> None:
+def test_untransformed_values_in_built_table_are_detected(database: Database, terms: Any) -> None:
     database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
     with pytest.raises(UnwritableError, match=r"contains (values in|rows .* on) column 'a'"):
         require_within_permit(
@@ -321,7 +321,7 @@ def test_original_values_in_a_built_table_are_found(database: Database, terms: A
         )
 
 
-def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
+def test_plan_with_keys_is_owner_only_and_deleted_after_reading(tmp_path: Path) -> None:
     plan = DbtPlan({}, [], "results", VALUES)
     write_plan(tmp_path / "plan", plan)
     assert (tmp_path / "plan").stat().st_mode & 0o077 == 0
@@ -329,7 +329,7 @@ def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
     assert not (tmp_path / "plan").exists()
 
 
-def test_no_enum_is_left_that_names_a_person_who_was_left_out(database: Database) -> None:
+def test_enum_type_does_not_leak_filtered_person(database: Database) -> None:
     database.run("create type person as enum ('ab', 'cd')")
     rows = "select x, array[x] as y from (values (cast('ab' as person)), (cast('cd' as person))) as t(x)"
     terms = [CodedReason("without_listed", {"column": "x", "list": "them"})]
@@ -340,7 +340,7 @@ def test_no_enum_is_left_that_names_a_person_who_was_left_out(database: Database
     assert kinds in ([("text", "text[]")], [("varchar", "varchar[]")])
 
 
-def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]) -> None:
+def test_enum_type_does_not_leak_small_group(databases: dict[str, Database]) -> None:
     rows = "select cast(x as enum('ab', 'cd')) as x from unnest(['ab', 'cd', 'cd']) as t(x)"
     terms = [CodedReason("min_group_rows", {"column": "x", "rows": 2})]
     assert databases["duckdb"].build(rows, terms) == ([("cd",), ("cd",)], 1)
@@ -348,7 +348,7 @@ def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]
 
 
 @pytest.mark.slow
-def test_no_function_with_a_key_outlasts_its_model(databases: dict[str, Database]) -> None:
+def test_keyed_sql_functions_are_removed_after_model_build(databases: dict[str, Database]) -> None:
     database = databases["duckdb"]
     database.build("select 'ab' as a", term("pseudonym"))
     with pytest.raises(UnwritableError):
@@ -357,7 +357,7 @@ def test_no_function_with_a_key_outlasts_its_model(databases: dict[str, Database
 
 
 @pytest.mark.parametrize(("bound", "most"), [("ROWS_MAX", 3), ("BYTES_MAX", 300)])
-def test_a_large_model_has_the_digest_of_its_engine(
+def test_large_model_digest_is_computed_in_database(
     database: Database, bound: str, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relation_content, bound, most)
@@ -372,7 +372,7 @@ def test_a_large_model_has_the_digest_of_its_engine(
     assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)
 
 
-def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
+def test_model_reading_own_pseudonyms_through_view_is_refused() -> None:
     with duckdb.connect() as connection:
         connection.execute(
             "create table built as select 'p_' || md5('a') as id; create view seen as from built"

@@ -105,7 +105,7 @@ COPIES = {
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", COPIES)
-def test_a_copy_is_found(case):
+def test_detects_copied_column(case):
     source, values = COPIES[case]
     assert {match for match in compared(column(values)) if match[1] != "doubtful"} == {(source, "all")}
 
@@ -132,11 +132,11 @@ OVERLAPS = {
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", OVERLAPS)
-def test_an_overlap_is_no_copy(case):
+def test_overlap_is_not_treated_as_copy(case):
     assert {extent for _, extent in compared(column(OVERLAPS[case]))} <= {"doubtful"}
 
 
-def test_labels_that_are_also_surnames_are_no_copy_and_the_surnames_are():
+def test_distinguishes_copied_surnames_from_similar_labels():
     surnames = column([*PEOPLE.name, "Gold", "Silver", "Hunter", "Farmer"])
     assert not compared(column(["gold", "silver", "bronze"]), surnames)
     assert not compared(column(["hunter", "farmer", "trader"] * N), surnames)
@@ -145,11 +145,11 @@ def test_labels_that_are_also_surnames_are_no_copy_and_the_surnames_are():
 
 
 @pytest.mark.parametrize("prefix", ["+", "0"])
-def test_telephone_numbers_that_were_read_as_numbers_are_found(prefix):
+def test_detects_phone_numbers_parsed_as_integers(prefix):
     assert compared(column(SOME.phone), column(prefix + PEOPLE.phone.astype(str))) == {("x", "all")}
 
 
-def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
+def test_row_numbers_are_possible_id_match_but_counts_are_not():
     assert compared(column(range(1, N + 1))) == {("id", "doubtful")}
     assert not compared(column(OVERLAPS["counts"]))
 
@@ -157,13 +157,13 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
 @pytest.mark.parametrize("short", [0, N])
-def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
+def test_values_also_in_unclassified_column_are_not_a_copy(name, short, monkeypatch):
     monkeypatch.setattr(copy_matching, "RETAINED_HASHES_MAX", short)
     warned = {("email", "doubtful")} if name == "email" else set()
     assert compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name])) == warned
 
 
-def test_a_column_without_the_class_excuses_only_its_own_values():
+def test_unclassified_column_exempts_only_values_it_contains():
     assert compared(column(PEOPLE.email), PEOPLE, column(PEOPLE.email[5:])) == {("email", "all")}
     staff = column([*OVERLAPS["other addresses"], PEOPLE.email[0]])
     assert not compared(staff, PEOPLE, staff)
@@ -174,12 +174,12 @@ def test_a_column_without_the_class_excuses_only_its_own_values():
     ("source", "remark"),
     [("email", "P7@mail.example"), ("email", "Write to <p7@mail.example>."), ("mobile", PEOPLE.mobile[3])],
 )
-def test_one_address_among_remarks_is_found_wherever_they_come_from(source, remark):
+def test_detects_single_contact_in_free_text_from_any_source(source, remark):
     remarks = column([remark, *(f"remark {n}" for n in range(N))])
     assert compared(remarks) == compared(remarks, PEOPLE, remarks) == {(source, "some")}
 
 
-def test_a_column_can_have_several_sources_or_be_half_a_copy():
+def test_detects_multiple_sources_and_partial_copies():
     assert compared(column([*SOME.email, *SOME.mobile])) == {("email", "all"), ("mobile", "all")}
     assert compared(column([*SOME.name, *(f"Company {n}" for n in range(60))])) == {("name", "some")}
 
@@ -200,13 +200,13 @@ LAZY = {
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", KINDS | LAZY)
-def test_each_kind_of_table_is_compared_and_no_lazy_input_is_read(kind):
+def test_compares_every_table_type_but_skips_lazy_inputs(kind):
     table = (KINDS | LAZY)[kind](SOME[["email"]].reset_index(drop=True))
     assert compared(table) == {("email", "all")}
     assert compared(column(SOME.email), table) == ({("email", "all")} if kind in KINDS else set())
 
 
-def test_no_type_of_column_stops_the_comparison():
+def test_comparison_handles_unusual_column_types():
     odd = pd.DataFrame(
         {
             "sparse": pd.arrays.SparseArray([0, 1]),
@@ -242,7 +242,7 @@ def test_no_type_of_column_stops_the_comparison():
         assert len(compared(table, table)) <= len(table.columns)
 
 
-def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
+def test_single_use_relation_is_not_silently_consumed():
     table, again = tee_table(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
     assert (len(table), again.fetchall()) == (1, [(1,)])
     with pytest.raises(UnwritableError, match="only once"):
@@ -250,7 +250,7 @@ def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
 
 
 @pytest.mark.parametrize("cells_max", [0, 10**6])
-def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_max, monkeypatch):
+def test_mutating_input_hides_no_copy_and_earlier_inputs_are_compacted(cells_max, monkeypatch):
     monkeypatch.setattr(copy_matching, "RETAINED_CELLS_MAX", cells_max)
     frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
     loaded.add_table("people", iter_in_memory_columns(frame, snapshot=True), {"email", "mobile"}.__contains__)
@@ -268,7 +268,7 @@ def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_ma
 @pytest.mark.slow
 @seed(1)
 @given(st.lists(st.text("ab@\0 ß.0-", max_size=150) | st.text(max_size=9) | st.none()))
-def test_equal_spellings_and_only_these_have_equal_hashes(values):
+def test_hashes_match_only_for_equal_normalized_strings(values):
     texts = normalize_to_strings(pa.chunked_array([values], pa.string()))
     hashes = hash_strings(texts).tolist()
     assert hashes == [hash_strings([text])[0] for text in texts.to_pylist()]
@@ -277,7 +277,7 @@ def test_equal_spellings_and_only_these_have_equal_hashes(values):
     assert len(compared(table, table)) <= 2
 
 
-def test_contact_data_are_told_by_their_form():
+def test_detects_contact_columns_by_value_format():
     more = {
         "account": "DE89 3704 0044 0532 0130 00",
         "wrong_account": "DE88 3704 0044 0532 0130 00",
@@ -294,13 +294,13 @@ def test_contact_data_are_told_by_their_form():
     }
 
 
-def test_evenly_spread_values_in_another_order_are_no_copy():
+def test_uniform_values_in_different_order_are_only_possible_match():
     ages, others = ([20 + row * step % 60 for row in range(rows)] for step, rows in ((7, 240), (11, 240)))
     assert compared(column(others), pd.DataFrame({"age": ages})) == {("age", "doubtful")}
 
 
 @pytest.mark.slow
-def test_addresses_as_names_of_columns_are_refused_without_a_value():
+def test_emails_as_column_names_are_refused_without_leaking_them():
     wide = (
         SOME.pivot_table(columns="email", index="sex", values=values) for values in ("age", ["age", "year"])
     )
@@ -311,6 +311,6 @@ def test_addresses_as_names_of_columns_are_refused_without_a_value():
     assert not compared(pd.get_dummies(SOME.diagnosis))
 
 
-def test_dense_numbers_do_not_hide_the_dates_in_their_column():
+def test_detects_copied_dates_mixed_with_dense_numbers():
     mixed = column([*map(str, PEOPLE.id), *PEOPLE.born.dt.strftime("%Y-%m-%d")])
     assert compared(mixed.sample(200, random_state=1), mixed) == {("x", "all")}

@@ -241,7 +241,7 @@ def results(callers: dict[str, Caller], case: str, given: Any, folder: Path) -> 
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("case", APPLIED)
-def test_every_caller_leaves_the_same_table(
+def test_every_backend_produces_same_restricted_table(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
@@ -259,7 +259,7 @@ def test_every_caller_leaves_the_same_table(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CHECKED)
-def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
+def test_every_store_accepts_and_rejects_same_tables(case: str, tmp_path: Path) -> None:
     found = {
         name: None if isinstance(columns, UnwritableError) else list(columns)
         for name, columns in results(CHECKING, case, CHECKED[case], tmp_path).items()
@@ -268,18 +268,18 @@ def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) -> None:
+def test_only_databases_match_allowlist_case_insensitively(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
     assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
     assert find_allowed_columns(["EMAIL"], permit("email"), fold_case, withheld=["Email"]) == {}
 
 
-def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
+def test_count_column_listed_in_different_case_is_still_required() -> None:
     with pytest.raises(UnwritableError, match="the table has no such column"):
         require_within_permit(wrap_arrow_table(pa.table({"id": ["a"]})), permit("id PATIENTS", AT_LEAST))
 
 
-def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:
+def test_grouping_by_withheld_column_requires_comity_built_table(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"id": ["a"]}, permit("id", BY_WARD)), tmp_path)
     assert found.pop("dbt") == ["id"]
     assert all(re.search("Comity cannot (check|verify)", str(each)) for each in found.values())
@@ -287,7 +287,7 @@ def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("columns", ["ward", "ward patient"])
-def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, tmp_path: Path) -> None:
+def test_counting_by_masked_person_column_requires_comity_built_table(columns: str, tmp_path: Path) -> None:
     table = {
         name: build_visit_columns(a=["p_" + each * 32 for each in "01"])[name] for name in columns.split()
     }
@@ -305,7 +305,7 @@ def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, t
         )
 
 
-def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
+def test_extract_skips_person_recount_only_if_no_rows_can_be_dropped() -> None:
     made, rows = (
         pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}),
         permit("ward", build_min_persons_obligation()),
@@ -319,12 +319,12 @@ def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
             apply_permit_to_table(made, permitted, met)
 
 
-def test_an_extract_counts_by_the_columns_that_its_table_still_has() -> None:
+def test_extract_groups_by_remaining_columns() -> None:
     assert apply_permit_to_table(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
     assert apply_permit_to_table(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
 
 
-def test_a_class_hides_neither_in_a_field_nor_in_older_rows(tmp_path: Path) -> None:
+def test_class_obligations_refuse_nested_fields_and_unverifiable_old_rows(tmp_path: Path) -> None:
     callers = {name: caller for name, caller in APPLYING.items() if name != "CSV file"}
     errors = results(callers, "", ({"id": [{"email": "e"}]}, permit("", HIDE_CLASS)), tmp_path)
     assert {error.cause.code for error in errors.values()} == {"column_not_restrictable"}
@@ -333,7 +333,7 @@ def test_a_class_hides_neither_in_a_field_nor_in_older_rows(tmp_path: Path) -> N
             older_rows(pa.table({"ward": [*"xx"]}), permit("", term), tmp_path)
 
 
-def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Path) -> None:
+def test_python_tables_do_not_leak_through_nested_fields_or_index(tmp_path: Path) -> None:
     callers = {name: each for name, each in APPLYING.items() if name not in ("CSV file", "dbt")}
     found = results(callers, "", ({"id": [{"email": "e"}]}, permit("id")), tmp_path)
     assert {each.cause.code for each in found.values()} == {"column_not_restrictable"}
@@ -342,7 +342,7 @@ def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Pat
     assert restrict_table(frame, permit("id")).table.to_pydict() == {"id": ["a"]}
 
 
-def test_the_enum_of_a_written_table_loses_the_values_of_withheld_rows(tmp_path: Path) -> None:
+def test_written_table_enum_drops_labels_of_withheld_rows(tmp_path: Path) -> None:
     with duckdb.connect(tmp_path / "written.duckdb") as connection:
         connection.execute("create table made as select 'x'::enum('x', 'rare') as ward from range(2)")
     written = WrittenTable(tmp_path / "written.duckdb", "made")

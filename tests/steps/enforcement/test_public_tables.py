@@ -50,7 +50,7 @@ def results(wide):
 
 
 @pytest.mark.parametrize("name", JOINS)
-def test_only_true_copies_are_found(name):
+def test_copy_detection_has_no_false_positives(name):
     tables, loaded = {}, LoadedColumns()
     for file in sorted(Path(FOLDER, name).iterdir()):
         table = pd.read_csv(file) if file.suffix == ".csv" else pd.read_parquet(file)
@@ -76,7 +76,7 @@ def test_only_true_copies_are_found(name):
 
 
 @pytest.mark.parametrize("name", JOINS)
-def test_the_search_of_values_finds_nothing(name):
+def test_contact_scan_has_no_false_positives(name):
     """Numbers and times are searched as texts too, as a step may cast them."""
     with duckdb.connect() as connection:
         for file in sorted(Path(FOLDER, name).iterdir()):

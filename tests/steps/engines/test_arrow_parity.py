@@ -167,7 +167,7 @@ def warehouse(request):
 
 @pytest.mark.slow
 @in_every_engine
-def test_random_tables_under_random_permits(warehouse, thorough):
+def test_engine_matches_arrow_for_random_tables_and_permits(warehouse, thorough):
     for seed in range(ENGINES[warehouse.dialect].examples * (THOROUGH if thorough else 1)):
         table, permit = example(seed)
         found = outcome(in_engine, warehouse, f"t{seed}", table, permit)
@@ -218,7 +218,7 @@ RARE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", RARE)
-def test_cases_that_chance_seldom_finds(warehouse, case):
+def test_engine_matches_arrow_for_rare_edge_cases(warehouse, case):
     columns, terms = RARE[case]
     table = pa.table({name: pa.array(values, COLUMNS[name][1]) for name, values in columns.items()})
     values = next(each.values for _, each in map(example, range(99)) if each.values.earlier)
@@ -227,7 +227,7 @@ def test_cases_that_chance_seldom_finds(warehouse, case):
 
 
 @pytest.mark.slow
-def test_every_engine_counts_persons_alike(warehouse, thorough):
+def test_engines_count_distinct_people_consistently(warehouse, thorough):
     is_fast = thorough or ENGINES[warehouse.dialect].examples > 6
     for number, (columns, permit, expected) in enumerate(
         list(DISTINCT_PERSON_CASES.values())[: None if is_fast else 1]
@@ -244,7 +244,7 @@ def test_every_engine_counts_persons_alike(warehouse, thorough):
             )
 
 
-def test_a_look_at_a_written_table_counts_persons(warehouse):
+def test_table_inspection_counts_distinct_people(warehouse):
     table = pa.table(VISITS_WITH_ID_VARIANTS)
     warehouse.run(
         f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(VISITS_WITH_ID_VARIANTS, 'text'))}"
@@ -258,7 +258,7 @@ def test_a_look_at_a_written_table_counts_persons(warehouse):
             inspect_table_after_step(target, permit_for("ward"), {"": {}}, "", TableStateBeforeStep())
 
 
-def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
+def test_restricted_view_query_needs_no_temp_table(warehouse):
     table = pa.table(CHAIN)
     terms = [*RARE["passes"][1], term("min_count", "digits", least=1)]
     permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)

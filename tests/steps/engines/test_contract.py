@@ -51,11 +51,11 @@ def refusal(*arguments) -> str:
 
 
 @pytest.mark.quick
-def test_each_adapter_that_restricts_is_listed():
+def test_contract_covers_every_adapter_that_can_restrict():
     assert {each.dialect for each in list_engine_classes() if each.can_restrict} == set(ENGINES)
 
 
-def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
+def test_replaced_table_keeps_views_and_matches_digest(warehouse):
     first = publish_test_query(warehouse, "export", PEOPLE, WHOLE).contents[""]
     warehouse.run("create view {s}.seen as select * from {s}.export")
     # The query reads its own table, and the permit has become stricter.
@@ -74,7 +74,7 @@ def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
             )
 
 
-def test_a_partition_replaces_its_own_rows(warehouse):
+def test_partition_write_replaces_only_its_own_rows(warehouse):
     def write(day: int, number: int, of: int = 0):
         window = datetime(2025, 1, of or day, tzinfo=UTC), datetime(2025, 1, (of or day) + 1, tzinfo=UTC)
         sql = f"select date '2025-01-0{day}' as seen, 'a' as ward, {number} as n"
@@ -86,7 +86,7 @@ def test_a_partition_replaces_its_own_rows(warehouse):
     assert [row[2] for row in warehouse.rows("days")] == [11, 20]
 
 
-def test_hard_names_stay_names(warehouse):
+def test_identifiers_with_special_characters_are_quoted(warehouse):
     name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
     with connect_engine(warehouse.connection, "the test") as engine:
         table = comity.Table((engine.resolve_unquoted_name(warehouse.schema), name), warehouse.connection)
@@ -99,7 +99,7 @@ def test_hard_names_stay_names(warehouse):
     assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
 
 
-def test_a_digest_binds_each_cell_and_no_order(warehouse):
+def test_digest_depends_on_every_cell_but_not_row_order(warehouse):
     tables = [
         "('a', 'b', 1), ('c', 'd', 1)",
         "('c', 'd', 1), ('a', 'b', 1)",
@@ -120,7 +120,7 @@ def test_a_digest_binds_each_cell_and_no_order(warehouse):
 
 
 @pytest.mark.quick
-def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
+def test_refused_or_failed_write_keeps_old_rows(warehouse):
     publish_test_query(warehouse, "export", PEOPLE, WHOLE)
     for sql, code in {
         "select 1 as id": "columns_changed",
@@ -139,7 +139,7 @@ def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
 
 
 @in_every_engine
-def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkeypatch):
+def test_publish_leaks_no_keys_in_sql_and_leaves_no_temp_objects(warehouse, monkeypatch):
     warehouse.run(f"create table {{s}}.people as {PEOPLE}")
     query, sent = warehouse.query("select * from {s}.people"), []
     with open_table(warehouse.table("export"), "asset") as target:
@@ -168,7 +168,7 @@ def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkey
     ]
 
 
-def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
+def test_obligations_skip_rows_filtered_out_by_query(warehouse):
     digits = "(values " + ", ".join(f"({each})" for each in range(20)) + ")"
     ages = "select case when a.n + b.n + c.n = 7 then 'unknown' else '47' end as age, a.n + b.n + c.n as n"
     warehouse.run(
@@ -184,7 +184,7 @@ def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
 
 
 @pytest.mark.quick
-def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
+def test_nondeterministic_query_is_evaluated_once(warehouse):
     digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
     chance = ENGINES[warehouse.dialect].chance
     sql = f"select cast({chance} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
@@ -199,7 +199,7 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
 
 
 @in_every_engine
-def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
+def test_nested_fields_are_refused_in_queries_and_written_tables(warehouse):
     for number, value in enumerate(ENGINES[warehouse.dialect].nested):
         sql = f"select {value} as id"
         assert refusal(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
@@ -212,13 +212,13 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
 
 @pytest.mark.quick
 @in_every_engine
-def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
+def test_invalid_query_is_reported_as_non_retryable(warehouse):
     with pytest.raises(EngineFailedError, match=r"(?i)misspelled") as raised:
         publish_test_query(warehouse, "export", "select misspelled as id", NO_EMAIL)
     assert not isinstance(raised.value, EngineUnavailableError)
 
 
-def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
+def test_refuses_to_rehash_pseudonyms_from_target_table(warehouse):
     permit = replace(OBLIGED, obligations=OBLIGED.obligations[:1])
     publish_test_query(warehouse, "export", PEOPLE, permit)
     before = warehouse.rows("export")
@@ -236,7 +236,7 @@ def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("kind", ["date", "timestamp"])
-def test_the_key_of_a_day_a_month_or_a_year_finds_its_rows(warehouse, kind):
+def test_day_month_and_year_partition_keys_select_matching_rows(warehouse, kind):
     times = (
         "('2023-02-28 10:00:00'), ('2023-02-01 10:00:00'), ('2023-03-01 10:00:00'), ('2024-01-01 10:00:00')"
     )

@@ -70,7 +70,7 @@ def opens_elsewhere(file):
     )
 
 
-def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp_path):
+def test_writes_through_dagster_resource_and_releases_file_lock(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
 
     @dg.asset
@@ -96,7 +96,7 @@ def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp
 @pytest.mark.parametrize(
     "given", [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)]
 )
-def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
+def test_retained_exception_does_not_hold_file_lock(tmp_path, given):
     file = str(tmp_path / "clinic.duckdb")
     with pytest.raises(UnwritableError) as kept:
         write(given(file), "select 1.5 as v", PSEUDONYMS)
@@ -104,7 +104,7 @@ def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
 
 
 @pytest.mark.quick
-def test_an_open_transaction_is_refused_and_stays_usable(db):
+def test_open_transaction_is_refused_and_remains_usable(db):
     db.execute("begin; create table own as select 1")
     fails(EngineFailedError, "open transaction. Commit it first", db, "select 1 as id")
     db.execute("commit")
@@ -122,7 +122,7 @@ def test_an_open_transaction_is_refused_and_stays_usable(db):
         ("set search_path = 'memory.main,other.s'", "t", "memory.main.t"),
     ],
 )
-def test_a_name_means_the_table_that_it_means_in_sql(db, setting, name, meant):
+def test_table_name_resolves_as_in_sql(db, setting, name, meant):
     db.execute(f"attach ':memory:' as other; create schema other.s; {setting}")
     for number in (1, 2):
         content = write(db, f"select {number} as id", name=name)
@@ -131,7 +131,7 @@ def test_a_name_means_the_table_that_it_means_in_sql(db, setting, name, meant):
     assert db.execute("select count(*) from duckdb_tables()").fetchall() == [(1,)]
 
 
-def test_a_table_later_in_the_search_path_is_found(db):
+def test_table_lookup_follows_search_path(db):
     db.execute("create schema a; create schema b; create table b.t (id int); set search_path = 'a,b'")
     write(db, "select 1 as id")
     assert rows(db, "b.t") == [(1,)]
@@ -140,13 +140,13 @@ def test_a_table_later_in_the_search_path_is_found(db):
     assert (rows(db, "a.t"), rows(db, "b.t")) == ([(2,)], [(1,)])
 
 
-def test_a_temporary_table_cannot_stand_for_the_table(db):
+def test_write_fails_when_temp_table_shadows_target(db):
     write(db, "select 1 as id")
     db.execute("create temporary table t as select 2 as id")
     fails(EngineFailedError, "could refer to a temporary table", db, "select 3 as id")
 
 
-def test_keys_and_indexes_stay_and_hold(db):
+def test_constraints_are_still_enforced_after_rewrite(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
         write(db, f"select * from ({sql}) given (id, v)")
@@ -155,7 +155,7 @@ def test_keys_and_indexes_stay_and_hold(db):
 
 
 @pytest.mark.parametrize("columns", ["id int, v int", "id int primary key, v int", "id int, rowid int"])
-def test_a_query_reads_the_rows_that_it_replaces(db, columns):
+def test_query_can_read_rows_it_replaces(db, columns):
     db.execute(f"create table t ({columns}); insert into t values (1, 7), (2, 5)")
     for _ in range(2):
         write(db, "select * replace (id + (select count(*) from t)::int as id) from t")
@@ -169,7 +169,7 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     assert rows(db) == [(5, 7), (6, 5)]
 
 
-def test_writers_of_an_empty_table_take_turns(db):
+def test_concurrent_writes_to_empty_table_are_serialized(db):
     db.execute("create table t (id bigint)")
     with ThreadPoolExecutor(4) as threads:
         list(
@@ -181,13 +181,13 @@ def test_writers_of_an_empty_table_take_turns(db):
 
 
 @pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="this version has no triggers")
-def test_a_table_with_a_trigger_is_refused(db):
+def test_table_with_trigger_is_refused(db):
     db.execute("create table t (id int); create table log (id int)")
     db.execute("create trigger noting after delete on t for each statement insert into log values (1)")
     fails(UnwritableError, "it has the trigger noting", db, "select 1 as id")
 
 
-def test_a_read_only_file_is_verified_and_not_written(tmp_path):
+def test_read_only_database_can_be_verified_but_not_written(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
     written = write(lambda: duckdb.connect(file), "select 1 as id")
     with duckdb.connect(file, read_only=True) as db, open_table(comity.Table("t", db), "t") as target:
@@ -196,18 +196,18 @@ def test_a_read_only_file_is_verified_and_not_written(tmp_path):
 
 
 @pytest.mark.parametrize("second", ["email", "EMAIL"])
-def test_two_columns_with_one_name_are_refused(db, second):
+def test_duplicate_column_names_are_refused(db, second):
     fails(UnwritableError, "a unique name", db, f"select 'a' as email, 'b' as {second}")
 
 
 @pytest.mark.quick
-def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
+def test_duplicate_column_renamed_by_subquery_does_not_leak_values(db):
     write(db, "select * from (select 1 as id, 'a' as v, 'a' as v)", ONLY_ID, name="listed")
     assert rows(db, "listed") == [(1,)]
     fails(UnwritableError, "may be a copy", db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
 
 
-def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
+def test_enum_labels_do_not_leak_filtered_rows(db):
     groups = build_permitted_output("t", [], [CodedReason("min_group_rows", {"column": "v", "rows": 2})])
     db.execute("create type illness as enum ('a', 'rare')")
     sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::illness as v)"
@@ -220,7 +220,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
 
 
 @pytest.mark.quick
-def test_the_labels_of_a_withheld_column_count_as_its_values(db):
+def test_withheld_column_with_enum_type_is_refused(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
     fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="enumerates its values"):
@@ -246,7 +246,7 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
         ("null", None),
     ],
 )
-def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
+def test_pseudonym_is_computed_from_string_form_of_value(db, value, text):
     write(db, f"select {value} as v union all select null", PSEUDONYMS)
     expected = restrict_table(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
     assert [each for (each,) in rows(db)] == expected.column("v").to_pylist()
@@ -254,7 +254,7 @@ def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
 
 
 @pytest.mark.quick
-def test_a_collation_hides_no_value_from_a_check(db):
+def test_distinct_values_ignore_default_collation(db):
     db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
     assert sorted(
         each for part in DuckDBEngine(db).iter_distinct_values("t", "v") for each in part.to_pylist()
@@ -264,7 +264,7 @@ def test_a_collation_hides_no_value_from_a_check(db):
     ]
 
 
-def test_a_time_with_a_zone_counts_in_utc(db):
+def test_timestamptz_is_coarsened_in_utc(db):
     db.execute("set TimeZone = 'Asia/Tokyo'")
     coarse = build_permitted_output("t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})])
     write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", coarse)
@@ -272,7 +272,7 @@ def test_a_time_with_a_zone_counts_in_utc(db):
 
 
 @pytest.mark.parametrize("value", ["2.25", "timestamptz '2020-12-31 23:00:00+00'"])
-def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, value):
+def test_udf_errors_propagate_and_udfs_are_removed_after_write(db, value):
     write(db, "select 'a' as v", PSEUDONYMS)
     before = rows(db)
     fails(UnwritableError, "a value that is not a string", db, f"select {value} as v", PSEUDONYMS)
@@ -280,7 +280,7 @@ def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, valu
     assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
 
 
-def test_each_difference_changes_the_digest(db):
+def test_different_values_and_types_have_different_digests(db):
     pairs = [
         "'a', 'b'",
         "'b', 'a'",
@@ -323,7 +323,7 @@ def test_each_difference_changes_the_digest(db):
         "preserve_insertion_order = false",
     ],
 )
-def test_neither_the_order_of_rows_nor_a_setting_changes_the_digest(db, setting):
+def test_digest_ignores_row_order_and_session_settings(db, setting):
     db.execute(
         "create table t as select id, to_timestamp(id) a, [a] b, id::text collate de c from range(3000) r (id)"
     )
@@ -334,7 +334,7 @@ def test_neither_the_order_of_rows_nor_a_setting_changes_the_digest(db, setting)
     assert rows(db, "(select name, value from duckdb_settings())") == settings
 
 
-def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
+def test_group_hashes_cover_consecutive_chunks_of_sorted_row_hashes(db):
     """There are several passes, threads and equal rows."""
     count, kinds = 600_000, 50_000
     db.execute("set threads = 4; set preserve_insertion_order = false")
@@ -351,13 +351,13 @@ def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
     )
 
 
-def test_a_project_may_lock_its_settings(db):
+def test_write_succeeds_with_locked_configuration(db):
     db.execute("set lock_configuration = true")
     assert write(db, "select now() as v").rows == 1
 
 
 @pytest.mark.quick
-def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
+def test_json_column_counts_as_nested_in_relations_and_written_tables(tmp_path):
     with duckdb.connect(tmp_path / "written.duckdb") as connection:
         connection.execute("create table made as select json('{}') as id")
         for keeps_class in (False, True):

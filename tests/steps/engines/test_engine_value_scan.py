@@ -58,7 +58,7 @@ def rows_of(engine, **columns):
 
 
 @in_every_engine
-def test_findings_are_those_in_memory(warehouse):
+def test_contact_scan_matches_in_memory_results(warehouse):
     with engine_of(warehouse) as engine:
         texts, clean = (
             list(map(engine.quote_literal, cases)) for cases in (FINDINGS, (CLEAN * 2)[: len(FINDINGS)])
@@ -72,7 +72,7 @@ def test_findings_are_those_in_memory(warehouse):
 
 
 @in_every_engine
-def test_every_type_with_text_is_searched(warehouse):
+def test_contact_scan_covers_every_type_containing_text(warehouse):
     spelling = ENGINES[warehouse.dialect]
     warehouse.run(spelling.prepare)
     if warehouse.dialect == "postgresql":
@@ -101,7 +101,7 @@ BYTES = {
 
 
 @in_every_engine
-def test_bytes_have_the_same_findings_as_text(warehouse):
+def test_binary_columns_have_same_findings_as_text(warehouse):
     if warehouse.dialect not in BYTES:
         pytest.skip("the emulator cannot decode bytes")
     if warehouse.dialect == "postgresql":
@@ -120,7 +120,7 @@ def test_bytes_have_the_same_findings_as_text(warehouse):
 
 
 @in_every_engine
-def test_a_missing_snowflake_warehouse_is_not_retried(warehouse):
+def test_missing_snowflake_warehouse_is_not_retried(warehouse):
     class DriverError(Exception):
         sqlstate = "57P03"
 
@@ -134,7 +134,7 @@ def test_a_missing_snowflake_warehouse_is_not_retried(warehouse):
 
 
 @in_every_engine
-def test_shapes_are_those_in_memory(warehouse):
+def test_column_profiles_match_in_memory_results(warehouse):
     columns = {
         "email": ["'ada@mail.example'", "''", "null"],
         "account": ["1000000001", "1000000002", "1000000002"],
@@ -155,7 +155,7 @@ def test_shapes_are_those_in_memory(warehouse):
 
 
 @pytest.mark.parametrize("warehouse", ["duckdb"], indirect=True)
-def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
+def test_sample_size_is_bounded_and_errors_leak_no_values(warehouse):
     with engine_of(warehouse) as engine:
         assert profile_query_columns(engine, "(from range(1000000000000) t(n))", ["n"])[0].rows == SHAPE_ROWS
         assert profile_query_columns(engine, "(select 'a' as t limit 0)", ["t"]) == [
@@ -167,7 +167,7 @@ def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
         assert "secret" not in str(raised.value)
 
 
-def test_another_engine_has_shapes_and_no_search():
+def test_generic_engine_supports_profiling_but_not_contact_scan():
     with closing(sqlite3.connect(":memory:")) as connection:
         engine, rows = GenericDbApiEngine(connection), "(select 'ada@mail.example' as t)"
         assert scan_rows_for_pii(engine, rows, ["t"]) is None
@@ -175,7 +175,7 @@ def test_another_engine_has_shapes_and_no_search():
 
 
 @pytest.mark.slow
-def test_a_table_without_text_imports_no_arrow():
+def test_scanning_table_without_text_does_not_import_pyarrow():
     program = (
         "import sys, duckdb; from comity.steps.engines.adapters.duckdb import DuckDBEngine;"
         "from comity.steps.engines.contact_search import scan_rows_for_pii;"

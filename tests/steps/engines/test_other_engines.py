@@ -51,7 +51,7 @@ def sqlite(request, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sqlite", ["driver"], indirect=True)
-def test_only_an_unrestricted_query_is_published(sqlite):
+def test_publishes_only_unrestricted_queries(sqlite):
     patients = comity.Asset("patients", table=sqlite.table("patients"))
     export, worked = comity.Asset("out/export", table=sqlite.table("export")), []
     with run_warehouse_clinic() as node:
@@ -66,7 +66,7 @@ def test_only_an_unrestricted_query_is_published(sqlite):
     assert (worked, sqlite.run("select name from sqlite_master")) == ([], [("patients",)])
 
 
-def test_rows_are_replaced_whole_or_not_at_all(sqlite):
+def test_rows_are_replaced_atomically(sqlite):
     sqlite.run("create table export (id integer check (id < 9))")
     content = publish_test_query(sqlite, "export", "select 1 as id", WHOLE).contents[""]
     assert (content.digest, content.rows) == (UNBOUND.digest, 1)
@@ -76,7 +76,7 @@ def test_rows_are_replaced_whole_or_not_at_all(sqlite):
     assert sqlite.rows("export") == [(1,)]
 
 
-def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
+def test_december_31_partition_replaces_only_its_own_rows(sqlite):
     sqlite.run("create table days as select '2024-12-30' as day, 1 as n union all select '2024-12-31', 2")
     window = datetime(2024, 12, 31, tzinfo=UTC), datetime(2025, 1, 1, tzinfo=UTC)
     publish_test_query(sqlite, "days", "select '2024-12-31' as day, 3 as n", WHOLE, {"key": {"day": window}})
@@ -90,14 +90,14 @@ def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
         "create trigger noted after delete on export begin select 1; end",
     ],
 )
-def test_a_table_that_would_change_another_is_refused(sqlite, statement):
+def test_table_with_trigger_or_incoming_foreign_key_is_refused(sqlite, statement):
     sqlite.run("create table export (id integer primary key)", statement)
     with pytest.raises(UnwritableError, match="trigger, or is referenced by a foreign key"):
         publish_test_query(sqlite, "export", "select 1 as id", WHOLE)
 
 
 @pytest.mark.parametrize("dialect", parametrize_engines("postgresql"))
-def test_an_unknown_driver_gets_standard_sql(dialect):
+def test_unknown_driver_falls_back_to_standard_sql(dialect):
     known = create_warehouse(dialect)
     with known.connection() as real:
         other = Warehouse("", Unknown(real), known.schema)
@@ -112,7 +112,7 @@ def test_an_unknown_driver_gets_standard_sql(dialect):
             publish_test_query(other, "export", "select 3 as id", WHOLE)
 
 
-def test_a_connection_that_cannot_roll_back_replaces_nothing():
+def test_connection_without_rollback_is_refused():
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as real:
         real.execute("create table export as select 1 as id")
         real.set_authorizer(lambda action, *_: sqlite3.SQLITE_IGNORE * (action == sqlite3.SQLITE_TRANSACTION))
@@ -122,7 +122,7 @@ def test_a_connection_that_cannot_roll_back_replaces_nothing():
 
 
 @pytest.mark.parametrize("given", [{"host": "db"}, 7])
-def test_an_object_that_is_no_connection_is_named(given):
+def test_invalid_connection_error_reports_object_type(given):
     with (
         pytest.raises(ConfigError, match=f"is an? {type(given).__name__}"),
         connect_engine(given, "the table"),

@@ -98,7 +98,7 @@ def failure(warehouse, sql):
     return str(caught.value)
 
 
-def test_readers_see_the_old_rows_until_the_commit_and_keep_their_rights(warehouse, address):
+def test_readers_see_old_rows_until_commit_and_keep_grants(warehouse, address):
     warehouse.run(
         "create role {s}; grant usage on schema {s} to {s}; grant select on {s}.t to {s}",
         "create function {s}.waits() returns boolean return (select true from pg_advisory_xact_lock_shared(45))",
@@ -121,7 +121,7 @@ def test_readers_see_the_old_rows_until_the_commit_and_keep_their_rights(warehou
 
 
 @pytest.mark.parametrize("names", [("", "t", "t"), ("", "new", "new"), ("new", "a", "b")])
-def test_two_writers_take_turns(warehouse, names):
+def test_concurrent_writers_are_serialized(warehouse, names):
     schema = warehouse.schema + names[0]
     with ThreadPoolExecutor() as pool:
         with holding(warehouse):
@@ -133,7 +133,7 @@ def test_two_writers_take_turns(warehouse, names):
     assert warehouse.run(f"select id from {schema}.{names[1]}") == [(2,)]
 
 
-def test_a_lost_connection_and_a_full_disk_leave_the_old_table(warehouse, address):
+def test_lost_connection_or_full_disk_leaves_table_unchanged(warehouse, address):
     with ThreadPoolExecutor() as pool, holding(warehouse):
         write = pool.submit(failure, warehouse, WAITS)
         warehouse.run(f"select pg_terminate_backend({waiting(warehouse)[0]})")
@@ -144,7 +144,7 @@ def test_a_lost_connection_and_a_full_disk_leave_the_old_table(warehouse, addres
     )
 
 
-def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
+def test_next_run_recovers_from_killed_step(warehouse, address):
     asset = comity.Asset("own/t", table=warehouse.table("t"))
 
     def write_and_read(number):
@@ -174,7 +174,7 @@ def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
     assert not warehouse.run("select 1 from pg_class where relname like 'comity%'")
 
 
-def test_a_missing_right_is_named_before_the_work(warehouse, address):
+def test_missing_privilege_is_reported_before_query_runs(warehouse, address):
     warehouse.run("create role {s}; grant usage on schema {s} to {s}; grant select, insert on {s}.t to {s}")
     writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
     assert capture_publish_refusal(writer, NEW).endswith("needs DELETE on the table.")
@@ -193,7 +193,7 @@ def test_a_missing_right_is_named_before_the_work(warehouse, address):
     assert warehouse.rows("t")[0][1].startswith("p_")
 
 
-def test_a_function_neither_writes_nor_shows_a_value(warehouse):
+def test_sql_function_cannot_write_or_leak_values_in_errors(warehouse):
     warehouse.run("create table {s}.other as select 7 as id", "create sequence {s}.numbers")
     for body, message in {
         "delete from {s}.other": "cannot execute DELETE",
@@ -208,7 +208,7 @@ def test_a_function_neither_writes_nor_shows_a_value(warehouse):
     assert warehouse.rows("other") == [(7,)]
 
 
-def test_rows_that_go_straight_into_their_table_are_computed_read_only(warehouse):
+def test_direct_insert_evaluates_query_read_only(warehouse):
     warehouse.run(
         "alter table {s}.t add primary key (id); create table {s}.other as select 7 as id",
         "create function {s}.writes() returns int language sql as 'delete from {s}.other returning id'",
@@ -222,13 +222,13 @@ def test_rows_that_go_straight_into_their_table_are_computed_read_only(warehouse
     assert (number, "temporary" in statement, warehouse.rows("other")) == (1, False, [(7,)])
 
 
-def test_a_volatile_function_reads_the_old_rows(warehouse):
+def test_volatile_function_reads_old_rows(warehouse):
     warehouse.run("create function {s}.f() returns text language sql as 'select max(email) from {s}.t'")
     publish_and_read(warehouse, "select 1 as id, {s}.f() as email")
     assert warehouse.rows("t") == OLD
 
 
-def test_a_table_may_point_at_another_table(warehouse):
+def test_table_with_outgoing_foreign_key_is_writable(warehouse):
     warehouse.run(
         "create table {s}.ids (id int primary key); insert into {s}.ids values (1), (2)",
         "alter table {s}.t add foreign key (id) references {s}.ids",
@@ -236,13 +236,13 @@ def test_a_table_may_point_at_another_table(warehouse):
     assert publish_and_read(warehouse, NEW).contents[""].rows == 1
 
 
-def test_the_server_counts_the_statements_too(warehouse, address):
+def test_server_rejects_hidden_extra_statements(warehouse, address):
     old_style = with_settings(warehouse, address, "-c standard_conforming_strings=off")
     sql = "select '\\'') a; delete from {s}.t; commit; select * from (select 1 --'"
     assert "multi-query" in failure(old_style, sql)
 
 
-def test_a_table_whose_rows_reach_further_is_refused(warehouse):
+def test_table_with_write_side_effects_is_refused(warehouse):
     warehouse.run("create function {s}.f() returns trigger language plpgsql as 'begin return old; end'")
     for number, (change, message) in enumerate(
         {
@@ -274,7 +274,7 @@ def test_a_table_whose_rows_reach_further_is_refused(warehouse):
     assert "the trigger inherited" in capture_publish_refusal(warehouse, NEW, name="part")
 
 
-def test_no_value_is_rounded_or_cut(warehouse):
+def test_values_are_never_rounded_or_truncated(warehouse):
     warehouse.run(
         "create domain {s}.cents as numeric(10, 2)",
         "create domain {s}.needed as text not null",
@@ -302,7 +302,7 @@ def test_no_value_is_rounded_or_cut(warehouse):
         ), kind
 
 
-def test_the_digest_does_not_depend_on_the_session(warehouse, address):
+def test_digest_ignores_session_settings(warehouse, address):
     warehouse.run("create type {s}.ward as enum ('A')")
     sql = (
         "select 0.1::float8 + 0.2 as a, timestamptz '2026-01-02 03:04+00' as b, interval '1 day' as c,"
@@ -316,7 +316,7 @@ def test_the_digest_does_not_depend_on_the_session(warehouse, address):
     assert len({publish_and_read(each, sql, name="u").contents[""].digest for each in sessions}) == 1
 
 
-def test_the_log_of_the_server_has_no_key(warehouse, address):
+def test_server_log_does_not_contain_pseudonym_key(warehouse, address):
     publish_and_read(
         with_settings(warehouse, address, "-c log_statement=all"),
         "table {s}.t",
@@ -343,7 +343,7 @@ def _entered(address):
         _entered,
     ],
 )
-def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, autocommit):
+def test_borrowed_connection_state_is_preserved(warehouse, address, connect, autocommit):
     def state():
         (cursor := connection.cursor()).execute(
             "select (select string_agg(setting, ',' order by name) from pg_settings) as settings,"
@@ -371,7 +371,7 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
 
 
 @pytest.mark.parametrize("driver", [psycopg2, psycopg])
-def test_sqlalchemy_lends_its_connections(warehouse, address, driver):
+def test_writes_through_sqlalchemy_without_leaking_connections(warehouse, address, driver):
     engine = sqlalchemy.create_engine(
         f"postgresql+{driver.__name__}://", creator=lambda: driver.connect(address)
     )
@@ -386,7 +386,7 @@ def test_sqlalchemy_lends_its_connections(warehouse, address, driver):
 @pytest.mark.parametrize(
     ("name", "version", "said"), [("redshift", 80_002, {}), ("cockroachdb", 130_000, {"crdb_version": "v24"})]
 )
-def test_a_server_that_only_speaks_the_protocol_is_another_engine(warehouse, address, name, version, said):
+def test_wire_compatible_server_is_not_treated_as_postgresql(warehouse, address, name, version, said):
     class Other(psycopg2.extensions.connection):
         info = SimpleNamespace(server_version=version, parameter_status=said.get)
 
@@ -396,7 +396,7 @@ def test_a_server_that_only_speaks_the_protocol_is_another_engine(warehouse, add
         )
 
 
-def test_fields_count_inside_of_arrays_and_domains(warehouse):
+def test_detects_nested_fields_inside_arrays_and_domains(warehouse):
     warehouse.run(
         "create extension if not exists hstore",
         "create domain {s}.note as jsonb; create domain {s}.notes as {s}.note[]; create domain {s}.person as {s}.t",
@@ -411,7 +411,7 @@ def test_fields_count_inside_of_arrays_and_domains(warehouse):
     publish_and_read(warehouse, "select '{}'::json as id", name="whole")
 
 
-def test_a_lock_and_a_server_that_is_down_ask_for_a_retry(warehouse, address, tmp_path):
+def test_lock_timeout_and_unreachable_server_are_retryable(warehouse, address, tmp_path):
     with holding(warehouse, "lock table {s}.t"), pytest.raises(EngineUnavailableError, match="55P03"):
         publish_and_read(with_settings(warehouse, address, "-c lock_timeout=10"), NEW)
     with pytest.raises(EngineUnavailableError):
@@ -438,7 +438,7 @@ def has_samples(warehouse):
 
 
 @pytest.mark.parametrize("permit", [build_column_permit("id"), build_pseudonym_permit("email")])
-def test_the_owner_takes_withheld_values_out_of_the_statistics(warehouse, address, permit, caplog):
+def test_write_by_table_owner_clears_withheld_values_from_statistics(warehouse, address, permit, caplog):
     warehouse.run(*SAMPLED)
     assert has_samples(warehouse)
     publish_and_read(with_settings(warehouse, address, f"-c role={warehouse.schema}"), BOTH, permit, name="p")
@@ -455,7 +455,7 @@ def test_the_owner_takes_withheld_values_out_of_the_statistics(warehouse, addres
         ("create index on {s}.p (upper(email)) where id = 0; analyze {s}.p", BOTH),
     ],
 )
-def test_samples_that_analyze_leaves_need_a_superuser(warehouse, address, change, sql, caplog):
+def test_clearing_statistics_left_by_analyze_requires_superuser(warehouse, address, change, sql, caplog):
     warehouse.run(*SAMPLED, change)
     publish_and_read(
         with_settings(warehouse, address, f"-c role={warehouse.schema}"),
@@ -469,7 +469,7 @@ def test_samples_that_analyze_leaves_need_a_superuser(warehouse, address, change
     assert (has_samples(warehouse), len(caplog.records)) == (False, 1)
 
 
-def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
+def test_table_inspection_clears_statistics_or_warns(warehouse, address, caplog):
     warehouse.run(*SAMPLED, "update {s}.p set email = null")
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
@@ -481,7 +481,7 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
         )
 
 
-def test_hidden_rows_pass_no_threshold(warehouse, address):
+def test_group_size_check_is_refused_under_row_level_security(warehouse, address):
     warehouse.run("alter table {s}.t enable row level security")
     permit = build_permitted_output("out", [], [CodedReason("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
@@ -493,7 +493,7 @@ def test_hidden_rows_pass_no_threshold(warehouse, address):
 
 
 @pytest.mark.parametrize("via_root", [False, True])
-def test_a_published_table_is_written_again(warehouse, address, via_root):
+def test_table_in_publication_is_rewritable_with_replica_identity(warehouse, address, via_root):
     warehouse.run(*SAMPLED)
     warehouse.run(
         "grant all on {s}.t to {s}",
@@ -510,7 +510,7 @@ def test_a_published_table_is_written_again(warehouse, address, via_root):
         warehouse.run("drop publication {s}")
 
 
-def test_groups_of_texts_need_no_md5(warehouse, address):
+def test_grouping_by_string_column_works_without_md5(warehouse, address):
     warehouse.run(
         "create function {s}.md5(text) returns text language plpgsql as $$begin raise 'FIPS'; end$$"
     )

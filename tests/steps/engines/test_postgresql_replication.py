@@ -74,7 +74,7 @@ def replicated(servers):
     ],
     ids=["plain", "partitions", "via_root", "via_root_with_key"],
 )
-def test_a_subscriber_follows_each_write(replicated, definition, publication, more):
+def test_each_write_is_replicated_to_subscriber(replicated, definition, publication, more):
     pair = replicated(definition, publication)
     for number in (2, 3):
         publish_and_read(pair.warehouse, f"select {number} as id, {more} as more")
@@ -100,7 +100,7 @@ def test_a_subscriber_follows_each_write(replicated, definition, publication, mo
     ],
     ids=["json", "nested_point", "list", "list_via_root", "mixed"],
 )
-def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
+def test_table_needing_primary_key_is_refused_until_key_is_added(
     replicated, servers, definition, publication, why
 ):
     pair = replicated(definition, publication)
@@ -117,7 +117,7 @@ def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
     pair.is_later_than(2)
 
 
-def test_a_new_table_is_refused_too_and_a_filter_beside_the_key_is_explained(replicated, servers):
+def test_reports_non_key_row_filter_and_refuses_new_keyless_table(replicated, servers):
     pair = replicated("create table {s}.t (id int primary key, more text)", "(id, more) where (more is null)")
     with pytest.raises(EngineFailedError, match="not part of the replica identity"):
         publish_and_read(pair.warehouse, "select 2 as id, 'a'::text as more")

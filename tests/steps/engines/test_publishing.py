@@ -36,7 +36,7 @@ def warehouse(request):
     return made
 
 
-def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
+def test_self_referencing_write_preserves_views_and_constraints(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     publish_and_read(
         warehouse,
@@ -49,7 +49,7 @@ def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     assert warehouse.rows("seen") == [(1, None), (2, None)]
 
 
-def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
+def test_data_error_does_not_leak_withheld_values(warehouse):
     with pytest.raises(EngineFailedError) as caught:
         publish_and_read(
             warehouse, "select cast(email as integer) as id, email from {s}.t", build_column_permit("id")
@@ -59,7 +59,7 @@ def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
     assert warehouse.rows("t") == OLD
 
 
-def test_a_statement_that_writes_does_not_run(warehouse):
+def test_data_modifying_statements_are_refused(warehouse):
     delete = "delete from {s}.other"
     for sql in (
         "",
@@ -89,7 +89,7 @@ def test_a_statement_that_writes_does_not_run(warehouse):
     assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
 
 
-def test_a_query_may_have_comments_and_signs_of_parameters(warehouse):
+def test_query_may_contain_comments_and_placeholder_characters(warehouse):
     text = "100% %s %(a)s :x ? $1 ; delete ) \\ --"
     publish_and_read(
         warehouse, f"/* ; ) */ with a as (select 5 % 3 as id) select id, '{text}' as email from a; -- drop"
@@ -100,7 +100,7 @@ def test_a_query_may_have_comments_and_signs_of_parameters(warehouse):
 
 
 @pytest.mark.quick
-def test_names_stay_names(warehouse):
+def test_identifiers_with_special_characters_are_quoted(warehouse):
     odd = "A.b \"c\" 'd' \\ %s :x; --"
     quoted, name = '"' + odd.replace('"', '""') + '"', (warehouse.schema + odd, odd)
     for number in (1, 2):
@@ -111,7 +111,7 @@ def test_names_stay_names(warehouse):
     assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
 
 
-def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
+def test_schema_mismatch_is_refused_before_query_runs(warehouse):
     fails = "from {s}.t where cast(email as integer) = 1"
     for columns, message in {
         "id": "is missing 'email'",
@@ -126,14 +126,14 @@ def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
 
 
 @pytest.mark.quick
-def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
+def test_view_and_foreign_key_target_are_refused(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     assert "it is a view" in capture_publish_refusal(warehouse, NEW, name="seen")
     warehouse.run("create table {s}.child (id integer references {s}.t (id))")
     assert "child references it" in capture_publish_refusal(warehouse, NEW)
 
 
-def test_partitions_replace_their_own_rows(warehouse):
+def test_partition_writes_replace_only_their_own_rows(warehouse):
     def write(number, keys, rows):
         given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
         return publish_and_read(
@@ -152,7 +152,7 @@ def test_partitions_replace_their_own_rows(warehouse):
     )
 
 
-def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
+def test_pseudonymized_partition_write_keeps_other_partitions(warehouse):
     for number, ward in enumerate("aba"):
         sql = f"select {number} as n, '{ward}' as ward, 'ada' as email"
         publish_and_read(
@@ -162,7 +162,7 @@ def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
 
 
 @pytest.mark.parametrize(("kind", "zone"), [("timestamp", ""), ("timestamptz", " America/New_York")])
-def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zone):
+def test_time_window_uses_partition_time_zone(warehouse, kind, zone):
     def write(day, *times):
         start = datetime(2026, 3, day, tzinfo=ZoneInfo("America/New_York"))
         given = " union all ".join(f"select cast('2026-03-{each}{zone}' as {kind}) as seen" for each in times)
@@ -180,7 +180,7 @@ def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zo
 
 
 @pytest.mark.quick
-def test_a_broken_constraint_is_named_without_its_values(warehouse):
+def test_constraint_violation_is_reported_without_values(warehouse):
     sql = f"{NEW} union all {NEW} union all select 3, null"
     for number, constraint in enumerate(("unique", "check (length(email) < 3)", "not null")):
         warehouse.run(f"create table {{s}}.t{number} (id int, email text {constraint})")
@@ -190,7 +190,7 @@ def test_a_broken_constraint_is_named_without_its_values(warehouse):
         assert "mail.example" not in str(caught.value)
 
 
-def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
+def test_table_inspection_refuses_rows_outside_run_partitions(warehouse, caplog):
     permit = build_permitted_output("out", [], [CodedReason("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")
 

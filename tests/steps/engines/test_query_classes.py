@@ -35,7 +35,7 @@ def clinic_in(node, dialect):
 
 
 @pytest.mark.parametrize("dialect", parametrize_engines("duckdb", "postgresql"))
-def test_a_column_that_is_made_from_a_withheld_class_is_withheld(node, dialect):
+def test_column_derived_from_withheld_class_is_withheld(node, dialect):
     _, write = clinic_in(node, dialect)
     assert write("out/renamed", RENAMES) == (["id"], ("contact",))
     counts = "select ward, count(email) as n from {s}.patients where email like '%a%' group by ward"
@@ -43,7 +43,7 @@ def test_a_column_that_is_made_from_a_withheld_class_is_withheld(node, dialect):
 
 
 @pytest.mark.parametrize("columns", [None, ["id", "contact"]])
-def test_a_class_that_is_not_withheld_stays_or_the_query_is_refused(node, columns):
+def test_renamed_classified_column_requires_declared_sources(node, columns):
     warehouse, write = clinic_in(node, "duckdb")
     with pytest.raises(
         WriteRefused, match=r"'contact' may be derived from column 'email' with the class identifier"
@@ -63,7 +63,7 @@ def test_a_class_that_is_not_withheld_stays_or_the_query_is_refused(node, column
     assert write("out/later", "select * from {s}.renamed", reads=renamed) == (["id"], ("contact",))
 
 
-def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
+def test_declared_column_cannot_expose_renamed_withheld_column(node):
     _, write = clinic_in(node, "duckdb")
     with pytest.raises(WriteRefused, match="Declare the column's sources"):
         write("out/declared", RENAMES, columns=["id", "contact"])
@@ -76,7 +76,7 @@ def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
     )
 
 
-def test_a_copy_of_a_replaced_column_and_an_untraceable_query_are_refused(node):
+def test_copy_of_masked_column_and_untraceable_query_are_refused(node):
     _, write = clinic_in(node, "duckdb")
     with pytest.raises(WriteRefused, match="pseudonym on column 'id', but column 'copy' is derived from it"):
         write("own/pseudonyms", "select id, email, id + 0 as copy from {s}.patients")

@@ -19,7 +19,7 @@ from warehouses import FAKESNOW_WARNS, Warehouse, create_warehouse
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("snowflake"), FAKESNOW_WARNS]
 
 
-def test_a_resource_of_dagster_and_a_policy_in_lower_case(monkeypatch):
+def test_works_with_dagster_resource_and_lowercase_policy(monkeypatch):
     # These imports take seconds, and every worker collects this file.
     from dagster_snowflake import SnowflakeResource
     from fakesnow.instance import FakeSnow
@@ -53,7 +53,7 @@ def test_a_resource_of_dagster_and_a_policy_in_lower_case(monkeypatch):
         assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
 
 
-def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
+def test_transaction_contains_no_implicitly_committing_statements(monkeypatch):
     warehouse, sent = create_warehouse("snowflake"), []
     warehouse.run(PATIENTS)
     with warehouse.connection() as connection:
@@ -77,13 +77,13 @@ def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
         ("variant", "parse_json('[1]')", "parse_json('[2]')"),
     ],
 )
-def test_the_digest_covers_each_type(kind, one, other):
+def test_digest_distinguishes_values_of_each_type(kind, one, other):
     with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:
         queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
         assert len({measure_rows(engine, each, is_applied=True).digest for each in queries}) == 3
 
 
-def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
+def test_recorded_digest_excludes_concurrent_writers_changes(monkeypatch):
     warehouse, create = create_warehouse("snowflake"), GenericDbApiEngine.create_table
 
     def overtaken(*arguments):
@@ -111,7 +111,7 @@ def test_withheld_columns_keep_their_types():
         assert measure_for_verification(target, {}, content.media_type).digest == content.digest
 
 
-def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
+def test_table_modified_during_inspection_is_refused(monkeypatch):
     warehouse = create_warehouse("snowflake")
     warehouse.run(PATIENTS)
     with open_table(warehouse.table("patients"), "patients") as target:
@@ -131,7 +131,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "way"), [("geography", "st_asewkb"), ("geometry", "st_asewkb"), ("vector", "as array")]
 )
-def test_types_without_a_text_are_hashed_in_another_form(kind, way, monkeypatch):
+def test_spatial_and_vector_types_are_converted_before_hashing(kind, way, monkeypatch):
     """The simulator lacks these types, so this only reads the statement."""
     sent = []
     with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:

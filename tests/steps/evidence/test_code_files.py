@@ -60,7 +60,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_more_data_cost_no_more_reads_and_hide_no_code(
+def test_more_data_adds_no_directory_reads_and_hides_no_code(
     tmp_path: Path, reads: list[object], layout: str
 ) -> None:
     write(tmp_path, CODE)
@@ -74,7 +74,7 @@ def test_more_data_cost_no_more_reads_and_hide_no_code(
 
 
 @pytest.mark.quick
-def test_a_folder_is_listed_again_only_if_it_has_changed(
+def test_directory_listing_is_cached_until_directory_changes(
     tmp_path: Path, reads: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path, CODE)
@@ -93,14 +93,14 @@ def test_a_folder_is_listed_again_only_if_it_has_changed(
     assert reads == [str(tmp_path / "e2e")]
 
 
-def test_many_folders_with_code_are_all_read(tmp_path: Path) -> None:
+def test_finds_code_in_hundreds_of_directories(tmp_path: Path) -> None:
     names = [f"pipelines/{number}/assets.py" for number in range(300)]
     write(tmp_path, names)
     assert sorted(find_code_files(tmp_path, ())) == sorted(names)
 
 
 @pytest.mark.parametrize("change", ["edited", "added", "removed"])
-def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) -> None:
+def test_detects_code_change_next_to_data(tmp_path: Path, change: str) -> None:
     write(tmp_path, CODE)
     add_data(tmp_path, "runs in the root", range(600))
     code = measure_code(tmp_path)
@@ -114,7 +114,7 @@ def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) ->
 
 
 @pytest.mark.parametrize("layout", ["home is the project", "names"])
-def test_a_loaded_module_counts_even_among_data(
+def test_imported_module_in_data_directory_is_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
 ) -> None:
     write(tmp_path, CODE)

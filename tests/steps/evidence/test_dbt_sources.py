@@ -94,7 +94,7 @@ def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
         ("target/run/stays.sql", "1", "2", ""),
     ],
 )
-def test_a_change_concerns_only_the_models_that_it_can_change(
+def test_file_change_affects_only_dependent_models(
     tmp_path: Path, file: str, old: str, new: str, changed: str
 ) -> None:
     before = lists_in(tmp_path / "ours/study", FILES)
@@ -102,7 +102,7 @@ def test_a_change_concerns_only_the_models_that_it_can_change(
     assert [name for name in before if before[name] != after[name]] == changed.split()
 
 
-def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(tmp_path: Path) -> None:
+def test_asset_names_match_dagster_and_incomplete_sources_are_omitted(tmp_path: Path) -> None:
     lists_in(root := tmp_path / "study", FILES)
     sources = DbtSources(root)
     assert list(map(sources.get_default_asset_name, ("stays", "costs", "wards"))) == [
@@ -122,7 +122,7 @@ def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(
             lists_in(root, {"models/schema.yml": text})
 
 
-def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) -> None:
+def test_reviewed_source_includes_model_and_its_op(tmp_path: Path) -> None:
     lists = lists_in(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
     (found,) = find_asset_sources(tmp_path, ["marts/**"])
     assert (found.assets, found.file_lists[1:]) == (("marts/stays",), lists["stays"])
@@ -133,7 +133,7 @@ def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) ->
     assert sum(bool(each.assets) for each in find_asset_sources(tmp_path, ["**"])) == len(lists) + 1
 
 
-def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
+def test_detects_when_parsed_files_differ_from_measured_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
     plan, wait = (
         DbtPlan({}, [], str(tmp_path / "results"), sources=build_sources_spec({"a": lists["stays"]})),

@@ -57,7 +57,7 @@ def kernel(tmp_path, monkeypatch):
     return Kernel(tmp_path, monkeypatch)
 
 
-def test_a_value_names_its_device():
+def test_attester_setting_selects_device():
     assert parse_attester("tpm2") == Tpm(Path("/dev/tpmrm0"))
     assert parse_attester("tpm2:a:b\n") == Tpm(Path("a:b"))
     assert parse_attester("snp") == ConfigfsTsmDevice("snp", Path("/sys/kernel/config/tsm/report"))
@@ -75,12 +75,12 @@ def test_a_value_names_its_device():
             parse_attester(text)
 
 
-def test_a_guest_below_an_svsm_asks_for_its_own_level(kernel):
+def test_guest_under_svsm_requests_its_own_privilege_level(kernel):
     assert kernel.quote("snp", b"report", privlevel_floor=b"2\n", generation=b"2\n").report == b"report"
     assert kernel.asked[0] == b"2"
 
 
-def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
+def test_recorded_snp_report_includes_certificates_and_verifies(kernel, vectors):
     report, *files = (
         (vectors / "snp" / name).read_bytes()
         for name in ("milan2_report.bin", "milan2_vcek.der", "milan_cert_chain.pem")
@@ -95,7 +95,7 @@ def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
     assert kernel.quote("snp", report).certificates == ()
 
 
-def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
+def test_recorded_tdx_quote_verifies_without_event_log(kernel, vectors):
     quoted = kernel.quote("tdx", (vectors / "tdx/dcap_quote.dat").read_bytes())
     collateral = (vectors / "tdx/dcap_quote_collateral.json").read_bytes()
     assert (
@@ -105,7 +105,7 @@ def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
 
 
 @pytest.mark.parametrize("padding", [b"\xff", b"\0"])
-def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
+def test_event_log_padding_is_stripped_and_invalid_log_is_dropped(kernel, padding):
     def log_of(size):
         event = struct.pack("<IIIH48sI", 1, 4, 1, 0xC, bytes(48), size) + padding * size
         return synthetic_evidence.build_event_log(synthetic_evidence.BOOT_EVENTS) + event
@@ -130,13 +130,13 @@ def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
         ({"outblob": bytes(HARDWARE_EVIDENCE_BYTES_MAX)}, "exceeds 65536 bytes"),
     ],
 )
-def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
+def test_invalid_kernel_response_raises_descriptive_error(kernel, files, said):
     with pytest.raises(ConfigError, match=said):
         kernel.quote("snp", b"report", **files)
 
 
 @pytest.mark.parametrize("advice", ["No such file.*the tdx_guest module", "root.*tdx:PROGRAM"])
-def test_a_machine_without_reports_or_root_is_told_what_it_needs(tmp_path, advice):
+def test_missing_report_directory_error_suggests_fixes(tmp_path, advice):
     with pytest.raises(ConfigError, match=advice):
         parse_attester(f"tdx:{tmp_path}/absent").generate_quote(NONCE)
 
@@ -148,7 +148,7 @@ def program(folder, script):
     return parse_attester(f"nitro:{path}")
 
 
-def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
+def test_program_receives_nonce_and_prints_evidence(tmp_path):
     assert program(tmp_path, 'printf "$# $1"').generate_quote(NONCE).report == f"1 {NONCE.hex()}".encode()
 
 
@@ -161,19 +161,19 @@ def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
         ("exec >&-; sleep 60", "timed out"),
     ],
 )
-def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
+def test_failing_program_raises_descriptive_error(tmp_path, monkeypatch, script, said):
     monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.2 if "time" in said else 30)
     with pytest.raises(ConfigError, match=said):
         program(tmp_path, script).generate_quote(NONCE)
 
 
-def test_a_missing_program_is_named(tmp_path):
+def test_missing_program_error_includes_path(tmp_path):
     with pytest.raises(ConfigError, match=r"absent returned no evidence: No such file"):
         parse_attester(f"snp_vtpm:{tmp_path}/absent").generate_quote(NONCE)
 
 
 @pytest.mark.slow
-def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
+def test_timeout_kills_program_and_its_children(tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.3)
     os.mkfifo(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)

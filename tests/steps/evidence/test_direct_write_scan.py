@@ -73,7 +73,7 @@ def calls(function):
         ("shutil.copyfile; json.dumps(df); df = df; place = place.parent", None),
     ],
 )
-def test_the_usual_calls_are_known(loaded, statement, call):
+def test_detects_common_write_calls(loaded, statement, call):
     module = loaded(f"{HEAD}def export(df, place):\n    {statement}\n")
     assert find_direct_writes(module.export) == ([DirectWrite(call, module.__file__, 7)] if call else [])
 
@@ -128,15 +128,15 @@ BUCKET = Bucket()
         "def export(df):\n  with Bucket() as to: to.send(df)",
     ],
 )
-def test_calls_are_followed_through_the_project(loaded, export):
+def test_follows_calls_through_project_code(loaded, export):
     assert calls(loaded(f"{HEAD}{PROJECT}{export}\n").export) == ["to_csv"]
 
 
-def test_a_parameter_hides_a_function_of_its_name(loaded):
+def test_parameter_shadows_function_with_same_name(loaded):
     assert calls(loaded(f"{HEAD}{PROJECT}def export(ship): return ship\n").export) == []
 
 
-def test_other_modules_are_followed_unless_they_are_installed(loaded):
+def test_follows_project_modules_but_not_installed_packages(loaded):
     own, installed = (loaded(HEAD + PROJECT, folder) for folder in ("", "site-packages"))
     for module, expected in ((own, ["to_csv"]), (installed, [])):
         name = module.__name__
@@ -145,12 +145,12 @@ def test_other_modules_are_followed_unless_they_are_installed(loaded):
     assert calls(installed.BUCKET.send) == ["to_csv"]
 
 
-def test_the_scan_is_bounded(loaded):
+def test_scan_stops_at_function_limit(loaded):
     chain = "".join(f"def f{n}(df): df.to_csv('a'); f{n + 1}(df)\n" for n in range(FUNCTIONS_MAX + 9))
     assert len(calls(loaded(chain).f0)) == FUNCTIONS_MAX
 
 
-def test_no_code_runs_and_nothing_is_raised(loaded):
+def test_scan_executes_no_user_code_and_does_not_raise(loaded):
     module = loaded(
         "RAN = []\nclass Lazy:\n def __getattribute__(self, name): RAN.append(name); raise RuntimeError\n"
         "LAZY = Lazy()\ndef export(df): LAZY.a.b(); LAZY.put(1); df.to_csv('a')"
@@ -160,7 +160,7 @@ def test_no_code_runs_and_nothing_is_raised(loaded):
     assert [find_direct_writes(value) for value in (without_source, len, None, partial(print))] == [[]] * 4
 
 
-def test_a_block_is_scanned_without_the_code_around_it():
+def test_block_scan_excludes_surrounding_code():
     def step(*_):
         return contextlib.nullcontext(find_direct_writes_in_block(sys._getframe(1)))
 

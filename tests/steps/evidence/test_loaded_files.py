@@ -65,7 +65,9 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a_package", "a_library"])
 @pytest.mark.parametrize("change", ["edited", "backdated", "removed", "touched", "linked"])
-def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change: str) -> None:
+def test_only_modified_or_removed_content_counts_as_change(
+    files: dict[str, Path], name: str, change: str
+) -> None:
     loaded, path = LoadedFileMonitor(), files[name]
     before = path.stat()
     if change in ("edited", "backdated"):
@@ -79,7 +81,7 @@ def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change
 
 
 @pytest.mark.slow
-def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, Path]) -> None:
+def test_detects_same_size_edit_with_older_mtime(files: dict[str, Path]) -> None:
     loaded = LoadedFileMonitor()
     files["a_package"].write_text("a = 2\n")
     os.utime(files["a_package"], (0, 0))
@@ -87,7 +89,7 @@ def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, 
 
 
 @pytest.mark.slow
-def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_change(
+def test_reinstalled_package_counts_as_changed_only_once_imported(
     files: dict[str, Path],
 ) -> None:
     unused, used = LoadedFileMonitor(), LoadedFileMonitor()
@@ -98,7 +100,9 @@ def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_chan
 
 
 @pytest.mark.slow
-async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: Path) -> None:
+async def test_step_result_is_discarded_if_loaded_package_changes(
+    files: dict[str, Path], place: Path
+) -> None:
     def run(home: Path, text: str) -> dg.ExecuteInProcessResult:
         @dg.asset(key=["plain", "table"])
         def table() -> pd.DataFrame:
@@ -124,7 +128,7 @@ def measured(root: Path) -> str:
     return measure_context(CodeMeasurement(root, "00" * 32, 0)).lock
 
 
-def test_the_nearest_lock_file_of_the_project_is_measured(tmp_path: Path) -> None:
+def test_measures_nearest_lock_file_within_project(tmp_path: Path) -> None:
     root = tmp_path / "repository" / "pipelines" / "src" / "study"
     (tmp_path / "uv.lock").write_text("of another project\n")
     (tmp_path / "repository" / ".git").mkdir(parents=True)
@@ -136,7 +140,7 @@ def test_the_nearest_lock_file_of_the_project_is_measured(tmp_path: Path) -> Non
         assert measured(root) == hashlib.sha256(name.encode()).hexdigest()
 
 
-def test_an_image_is_named_by_its_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_image_must_be_specified_by_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code = CodeMeasurement(tmp_path, "00" * 32, 0)
     monkeypatch.setenv("DAGSTER_CURRENT_IMAGE", "study:latest")
     assert measure_context(code).image == ""
@@ -147,7 +151,7 @@ def test_an_image_is_named_by_its_digest(tmp_path: Path, monkeypatch: pytest.Mon
         measure_context(code)
 
 
-def test_a_package_that_was_edited_in_place_is_another_measurement(tmp_path: Path) -> None:
+def test_editing_package_in_place_changes_measurement(tmp_path: Path) -> None:
     def measured_now() -> tuple[str, int]:
         found = measurement.measure_distributions([str(tmp_path)])
         return found.digest, found.count
@@ -194,7 +198,7 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("change", ["none", "edited", "installed", "removed", "old", "damaged"])
-def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_changed(
+def test_step_reuses_run_measurement_only_if_nothing_changed(
     files: dict[str, Path],
     step_of_a_run: DistributionsMeasurement,
     monkeypatch: pytest.MonkeyPatch,
@@ -217,7 +221,7 @@ def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_change
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("step_of_a_run")
-def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_loads_it(
+def test_detects_package_edited_since_run_start_when_imported(
     files: dict[str, Path],
 ) -> None:
     files["a_later"].write_text("a = 22\n")

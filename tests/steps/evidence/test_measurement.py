@@ -45,7 +45,7 @@ def project(folder: Path) -> Path:
     return write(folder / "pipeline", files)
 
 
-def test_code_is_the_list_of_python_files_and_their_digests(tmp_path: Path) -> None:
+def test_code_digest_hashes_python_file_names_and_digests(tmp_path: Path) -> None:
     root = project(tmp_path)
     found = measure_code(root)
     files = [["__init__.py", b""], ["assets/__init__.py", b"a = 1\n"], ["assets/b.py", b"b = 2\n"]]
@@ -54,7 +54,7 @@ def test_code_is_the_list_of_python_files_and_their_digests(tmp_path: Path) -> N
     assert (found.digest, found.files) == (expected, 3)
 
 
-def test_the_example_of_the_spec_is_right(tmp_path: Path) -> None:
+def test_code_digest_matches_spec_example(tmp_path: Path) -> None:
     text = (Path(__file__).parents[3] / "docs" / "spec" / "evidence.md").read_text(encoding="utf-8")
     code = {"__init__.py": "", "assets/patients.py": "a = 1\n"}
     root = write(tmp_path / "location", code | {"env/pyvenv.cfg": "", "env/other.py": "x = 1\n"})
@@ -66,7 +66,7 @@ def test_the_example_of_the_spec_is_right(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["content", "name", "more", "less"])
-def test_any_change_of_code_changes_the_measurement(tmp_path: Path, change: str) -> None:
+def test_any_code_change_changes_digest(tmp_path: Path, change: str) -> None:
     root = project(tmp_path)
     before = measure_code(root)
     file = root / "assets" / "b.py"
@@ -100,7 +100,7 @@ def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_reachable_files_count_as_code(loaded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = loaded / "definitions_of_it.py"
     found = measure_code(loaded, main=main)
     assert found.files == 5
@@ -132,7 +132,7 @@ def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.Monk
         ("import subprocess", "definitions_of_it.py"),
     ],
 )
-def test_files_that_run_in_other_ways_are_code(loaded: Path, said: str, counts: str) -> None:
+def test_dynamically_loaded_files_count_as_code(loaded: Path, said: str, counts: str) -> None:
     main = loaded / "definitions_of_it.py"
     main.write_text(said)
     found = measure_code(loaded, main=main)
@@ -141,7 +141,7 @@ def test_files_that_run_in_other_ways_are_code(loaded: Path, said: str, counts: 
     assert measure_code(loaded, main=main) != found
 
 
-def test_the_cells_of_a_notebook_say_which_files_they_use(loaded: Path) -> None:
+def test_notebook_cell_imports_determine_measured_files(loaded: Path) -> None:
     found = measure_code(loaded, ["from steps import fitting"])
     (loaded / "steps" / "scratch.py").write_text("x = 1\n")
     assert measure_code(loaded, ["from steps import fitting"]) == found
@@ -149,7 +149,7 @@ def test_the_cells_of_a_notebook_say_which_files_they_use(loaded: Path) -> None:
     assert measure_code(loaded, ["from steps import fitting"]) != found
 
 
-def test_what_is_no_code_changes_nothing(tmp_path: Path) -> None:
+def test_non_code_files_do_not_affect_measurement(tmp_path: Path) -> None:
     root = project(tmp_path)
     before = measure_code(root)
     write(root, {"readme.md": "other", "env/lib/x.py": "other"})
@@ -159,7 +159,7 @@ def test_what_is_no_code_changes_nothing(tmp_path: Path) -> None:
     assert measure_code(root) == before
 
 
-def test_models_of_dbt_are_code_and_its_results_are_none(tmp_path: Path) -> None:
+def test_dbt_models_are_measured_but_target_directory_is_not(tmp_path: Path) -> None:
     of_dbt = ("dbt_project.yml", "models/a.sql", "target/manifest.json", "target/a.sql")
     write(tmp_path / "dbt", {name: f"dbt/{name}" for name in of_dbt})
     write(tmp_path / "other", dict.fromkeys(("b.sql", "manifest.json", "c.py"), "c = 1"))
@@ -171,7 +171,7 @@ def test_models_of_dbt_are_code_and_its_results_are_none(tmp_path: Path) -> None
     assert measure_code(tmp_path).digest != before
 
 
-def test_the_root_is_the_topmost_package(tmp_path: Path) -> None:
+def test_code_root_is_topmost_package(tmp_path: Path) -> None:
     root = project(tmp_path)
     assert find_code_root(root / "assets" / "b.py") == root
     assert find_code_root(root / "__init__.py") == root
@@ -179,7 +179,9 @@ def test_the_root_is_the_topmost_package(tmp_path: Path) -> None:
     assert find_code_root(alone) == tmp_path
 
 
-def test_a_root_that_is_no_project_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_root_that_is_a_file_or_has_too_many_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     root = project(tmp_path)
     with pytest.raises(ConfigError, match="not a directory"):
         measure_code(root / "readme.md")
@@ -188,7 +190,7 @@ def test_a_root_that_is_no_project_is_refused(tmp_path: Path, monkeypatch: pytes
         measure_code(root)
 
 
-def test_a_file_larger_than_any_memory_is_not_read_whole(tmp_path: Path) -> None:
+def test_huge_file_is_rejected_without_reading_it_fully(tmp_path: Path) -> None:
     with (tmp_path / "data.py").open("wb") as file:
         file.truncate(2**42)
     with pytest.raises(ConfigError, match="code_root="):
@@ -212,7 +214,7 @@ Some_Tool-1.0.dist-info/INSTALLER,sha256=CCC,4
 """
 
 
-def test_distributions_are_names_versions_and_what_their_packages_recorded(tmp_path: Path) -> None:
+def test_distributions_digest_covers_names_versions_and_record_files(tmp_path: Path) -> None:
     distribution(tmp_path, "Some_Tool-1.0", RECORD)
     distribution(tmp_path, "bare-2.0", None)
     rows = "Some_Tool-1.0.dist-info/METADATA,sha256=BBB\ntool/__init__.py,sha256=AAA\n"
@@ -223,14 +225,14 @@ def test_distributions_are_names_versions_and_what_their_packages_recorded(tmp_p
 
 
 @pytest.mark.parametrize("old", ["AAA", "BBB", "CCC", "DDD"])
-def test_who_installed_it_and_where_does_not_count(tmp_path: Path, old: str) -> None:
+def test_distributions_digest_ignores_installer_and_location(tmp_path: Path, old: str) -> None:
     distribution(tmp_path / "one", "Some_Tool-1.0", RECORD)
     distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, "ZZZ"))
     one, two = (measure_distributions([str(tmp_path / name)]) for name in ("one", "two"))
     assert (one != two) == (old in ("AAA", "BBB"))
 
 
-def test_this_process_is_measured(tmp_path: Path) -> None:
+def test_measured_context_describes_current_process(tmp_path: Path) -> None:
     context = measure_context(measure_code(project(tmp_path)))
     assert context.python == f"CPython {sys.version.split()[0]}"
     assert context.distributions_count > 10

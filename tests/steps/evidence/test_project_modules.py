@@ -58,7 +58,7 @@ def measure(tmp_path, monkeypatch):
         ("runpy.run_path('../lib/zq_added.py')", {"lib/zq_added.py"}),
     ],
 )
-def test_an_edit_counts_if_the_code_imports_the_file(measure, tmp_path, text, counted):
+def test_edit_changes_digest_only_if_file_is_imported(measure, tmp_path, text, counted):
     before = measure(text)
     for name, content in FILES.items():
         write(tmp_path, {name: content + "\n"})
@@ -67,7 +67,7 @@ def test_an_edit_counts_if_the_code_imports_the_file(measure, tmp_path, text, co
         before = after
 
 
-def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
+def test_zip_archive_imported_by_notebook_cell_is_measured(measure, tmp_path, monkeypatch):
     with zipfile.ZipFile(tmp_path / "packed.zip", "w") as archive:
         archive.writestr("zq_packed.py", "")
     monkeypatch.syspath_prepend(tmp_path / "packed.zip")
@@ -75,7 +75,7 @@ def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
     assert list(code.external_digests) == [str(tmp_path / "packed.zip")]
 
 
-def test_a_review_of_a_dag_covers_its_plugins(measure, tmp_path):
+def test_dag_review_covers_imported_plugins(measure, tmp_path):
     measure("import zq_shaping")
     assert {str(tmp_path / name) for name in SHAPING} < ProjectCode(tmp_path / "dags/main.py").shared_files
 
@@ -99,7 +99,7 @@ zq_operator.run(work)
 
 
 @pytest.mark.slow
-def test_the_digest_stays_between_tries_and_places_until_a_caller_is_edited(tmp_path):
+def test_digest_is_stable_across_retries_and_paths_until_caller_is_edited(tmp_path):
     def digest(folder):
         path = f"{folder}/plugins:{folder}/operators:{os.environ.get('PYTHONPATH', '')}"
         command, variables = [sys.executable, folder / "dags/main.py"], os.environ | {"PYTHONPATH": path}
@@ -139,7 +139,7 @@ def removed():
     ("old", "new", "has_cache"),
     [("ward", "email", False), ("decorated", "x", False), ('"method"', "1", False), ("5", "10", True)],
 )
-def test_a_module_that_was_edited_after_its_import_is_refused_until_it_is_reloaded(
+def test_module_edited_after_import_is_refused_until_reloaded(
     measure, tmp_path, monkeypatch, request, old, new, has_cache
 ):
     monkeypatch.setattr(sys, "dont_write_bytecode", not has_cache)
@@ -169,7 +169,7 @@ else:
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_forked_after_an_edit_still_has_the_old_module(tmp_path):
+def test_detects_stale_module_in_worker_forked_after_edit(tmp_path):
     write(tmp_path, {"zq_operator.py": OPERATOR, "zq_plugin.py": PLUGIN, "main.py": SCHEDULER})
     ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True)
     assert "zq_plugin.py was modified after this process loaded it" in ended.stderr

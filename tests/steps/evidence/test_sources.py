@@ -152,7 +152,9 @@ def sent(node: FakeNode) -> dict[str, bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_a_run_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path, layout: str) -> None:
+def test_dagster_run_and_separate_checkout_have_same_source_digests(
+    node: FakeNode, load: Any, tmp_path: Path, layout: str
+) -> None:
     files, module, expected = LAYOUTS[layout]
     other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
     found = {asset: find_asset_sources(other, [asset]) for asset in expected}
@@ -165,7 +167,9 @@ def test_a_run_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
 
 
 @pytest.mark.slow
-def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path) -> None:
+def test_python_steps_and_separate_checkout_have_same_source_digests(
+    node: FakeNode, load: Any, tmp_path: Path
+) -> None:
     other = write(tmp_path / "clone", STEPS, "\r\n")
     for asset, beside in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
         load(STEPS, f"ward_{asset}").main()
@@ -177,7 +181,7 @@ def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
 
 
 @pytest.mark.parametrize("change", [("return", "_ ="), ("LEAST = 5", "LEAST = 1")])
-def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any, change) -> None:
+def test_step_running_stale_code_fails_or_sends_no_source(node: FakeNode, load: Any, change) -> None:
     text = STEPS["ward_counts.py"] + "LEAST = 5\n"
     older = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
     Path(older.__file__).write_text(text)
@@ -209,7 +213,7 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
         ("assets/beds.py", "@pd.api.extensions.register_series_accessor('x')\nclass X: ...\n", True),
     ],
 )
-def test_another_assets_file_counts_only_if_it_can_matter(
+def test_other_assets_file_is_included_only_if_it_can_affect_asset(
     tmp_path: Path, file: str, added: str, *, counts: bool
 ) -> None:
     path = f"src/ward/{file}"
@@ -223,7 +227,7 @@ def test_another_assets_file_counts_only_if_it_can_matter(
     "use", ["@rule\ndef limit(): ...\n", "class Limit(rule): ...\n", "_ = rule(print)\n"]
 )
 @pytest.mark.parametrize(("body", "counts"), [("RULES.append(f)", True), ("return f", False)])
-def test_a_file_that_registers_code_with_an_assets_file_counts(tmp_path: Path, use, body, counts) -> None:
+def test_file_that_registers_code_with_asset_module_is_included(tmp_path: Path, use, body, counts) -> None:
     clean, beds = "src/ward/clean.py", "src/ward/assets/beds.py"
     files = {
         clean: f"{PACKAGE[clean]}RULES = []\ndef rule(f):\n    {body}\n",
@@ -233,7 +237,7 @@ def test_a_file_that_registers_code_with_an_assets_file_counts(tmp_path: Path, u
     assert ("ward/assets/beds.py" in found.files) == counts
 
 
-def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
+def test_symlinked_file_is_measured_by_content(tmp_path: Path) -> None:
     (before,) = find_asset_sources(write(tmp_path / "clone", PACKAGE), ["raw/visits"])
     file = tmp_path / "clone/src/ward/clean.py"
     file.symlink_to(shutil.move(file, tmp_path / "kept.py"))
@@ -242,7 +246,7 @@ def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_reviewed", [True, False])
-def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
+def test_result_is_discarded_if_reviewed_sql_changes_during_step(
     node: FakeNode, load: Any, is_reviewed
 ) -> None:
     node.otherwise = lambda form: replace(decide_execute(form), holds_sources=is_reviewed)

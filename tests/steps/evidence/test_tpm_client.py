@@ -58,7 +58,7 @@ def tier(quoted, nonce=NONCE):
         (True, False, True),
     ],
 )
-def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
+def test_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
     with run_software_tpm(elliptic=elliptic, persistent=persistent, high=high) as running:
         device = parse_attester(running.attester)
         certificate, key = device.get_identity()
@@ -78,7 +78,7 @@ def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
         assert loaded(running.path) == b""
 
 
-def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_path):
+def test_quote_includes_certificate_from_file_and_ca_chain_from_tpm(tmp_path):
     authorities = FakeTpm().root.certificate * 2
     with run_software_tpm(elliptic=True) as running:
         write_nv_index(running.path, 0x1C00100, authorities[:300])
@@ -99,7 +99,7 @@ def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_p
                 parse_attester(running.attester, wrong).get_identity()
 
 
-def test_a_tpm_without_a_certificate_quotes():
+def test_tpm_without_certificate_can_quote():
     with run_software_tpm(None) as running:
         device = parse_attester(running.attester)
         quoted = device.generate_quote(NONCE, [b"anything"])
@@ -107,7 +107,7 @@ def test_a_tpm_without_a_certificate_quotes():
         assert (quoted.certificates, quoted.secrets, tier(quoted)) == ((), (), 1)
 
 
-def test_another_key_at_the_usual_handle_is_passed_over():
+def test_ignores_unrelated_key_at_endorsement_key_handle():
     with run_software_tpm(elliptic=True, persistent=False) as running:
         stored, template, _ = client.ENDORSEMENT_KEYS[0x1C0000A]
         with connect_to_tpm(running.path) as tpm:
@@ -121,25 +121,25 @@ def test_another_key_at_the_usual_handle_is_passed_over():
         )
 
 
-def test_many_callers_share_one_tpm(swtpm):
+def test_concurrent_callers_share_one_tpm(swtpm):
     device = parse_attester(swtpm.attester)
     nonces = [bytes([number]) * 32 for number in range(12)]
     with ThreadPoolExecutor(12) as pool:
         assert list(map(tier, pool.map(device.generate_quote, nonces), nonces)) == [1] * 12
 
 
-def test_nothing_stays_loaded_after_an_error(swtpm):
+def test_no_handles_remain_loaded_after_error(swtpm):
     with pytest.raises(ConfigError, match="rejected Quote with error code 0x1d5"):
         parse_attester(swtpm.attester).generate_quote(bytes(100))
     assert loaded(swtpm.path) == b""
 
 
-def test_a_connection_keeps_its_own_keys_when_the_tpm_is_full(swtpm):
+def test_connection_does_not_evict_its_own_keys_when_tpm_is_full(swtpm):
     with connect_to_tpm(swtpm.path) as tpm, pytest.raises(ConfigError, match="code 0x902"):
         list(map(tpm.create_primary_key, [client.ATTESTATION_KEY] * 4))
 
 
-def test_the_handles_of_a_killed_process_are_flushed(swtpm):
+def test_flushes_handles_left_by_killed_process(swtpm):
     device = parse_attester(swtpm.attester)
     secret = wrap_secret_for_tpm(*device.get_identity(), b"s")
     with socket.socket(socket.AF_UNIX) as stream:
@@ -154,7 +154,7 @@ def test_the_handles_of_a_killed_process_are_flushed(swtpm):
 
 
 @pytest.mark.parametrize("changes", [client.QUOTES_MAX - 1, client.QUOTES_MAX])
-def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
+def test_quote_is_retried_when_pcr_changes(swtpm, monkeypatch, changes):
     left, read = [None] * changes, TpmConnection.read_pcrs
 
     def read_and_extend(tpm):
@@ -172,7 +172,7 @@ def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
             parse_attester(swtpm.attester).generate_quote(NONCE)
 
 
-def test_a_password_of_the_hierarchy_is_named():
+def test_reports_password_protected_endorsement_hierarchy():
     with run_software_tpm(None) as running:
         with connect_to_tpm(running.path) as tpm:
             tpm.execute_command(0x129, [client.ENDORSEMENT], encode_sized_buffer(b"password"), PASSWORD)
@@ -214,13 +214,13 @@ def answer(code, body=b""):
         ([answer(0x922)] * 1000, "code 0x922|timed out"),
     ],
 )
-def test_a_bad_answer_is_explained(monkeypatch, answers, said):
+def test_invalid_response_raises_descriptive_error(monkeypatch, answers, said):
     monkeypatch.setattr(client, "COMMAND_TIMEOUT_S", 0.1 if "time" in said else 30)
     with answering(answers) as path, pytest.raises(ConfigError, match=said):
         parse_attester(f"tpm2:{path}").get_identity()
 
 
-def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
+def test_connection_rejects_commands_after_timeout(monkeypatch):
     monkeypatch.setattr(client, "COMMAND_TIMEOUT_S", 0.05)
     with answering([None]) as path, connect_to_tpm(path) as tpm:
         for message in ("timed out", "an earlier command"):
@@ -228,13 +228,13 @@ def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
                 tpm.read_pcrs()
 
 
-def test_a_tpm_without_the_bank_is_explained():
+def test_reports_missing_sha256_pcr_bank():
     with answering([answer(0, bytes(18))] * 2) as path, connect_to_tpm(path) as tpm:  # noqa: SIM117
         with pytest.raises(ConfigError, match="no SHA-256 PCR bank"):
             tpm.read_pcrs()
 
 
-def test_a_path_that_is_no_tpm_is_left_alone(tmp_path):
+def test_non_tpm_path_is_rejected_and_left_unmodified(tmp_path):
     with pytest.raises(ConfigError, match=r"No such file.*COMITY_ATTESTER=tpm2:PATH"):
         parse_attester(f"tpm2:{tmp_path}/file").get_identity()
     (tmp_path / "file").write_text("mine")

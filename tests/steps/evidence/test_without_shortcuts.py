@@ -74,11 +74,11 @@ def run(folder, program, files, *arguments):
     assert ended.returncode == 0, ended.stderr
 
 
-def test_modules_count_while_they_are_loaded_and_a_lazy_module_stays_unloaded(tmp_path):
+def test_tracks_loaded_modules_without_triggering_lazy_imports(tmp_path):
     run(tmp_path, LOADED_MODULES, {"first.py": "", "second.py": "", "lazy.py": "raise SystemExit('loaded')"})
 
 
-def test_a_later_step_of_a_process_measures_new_files_and_imports(tmp_path):
+def test_later_step_in_same_process_measures_new_files_and_imports(tmp_path):
     files = {
         "project/job.py": "import plugin\nFOLDERS = ['sql', 'macros']\n",
         "project/sql/first.sql": "",
@@ -88,7 +88,7 @@ def test_a_later_step_of_a_process_measures_new_files_and_imports(tmp_path):
     run(tmp_path, NEW_FILES, files, tmp_path / "project/job.py")
 
 
-def test_a_coalition_file_is_read_anew_after_it_was_replaced(tmp_path):
+def test_coalition_file_is_reloaded_after_replacement(tmp_path):
     files = {member: tmp_path / f"{member}.toml" for member in ("north.example", "south.example")}
     for member, path in files.items():
         coalition_file.write_coalition_file(path, draft_test_coalition([create_member(tmp_path, member)]))

@@ -48,9 +48,7 @@ COLUMNS = ["time", "sex"]
 # What is permitted
 
 
-def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_command_output_is_committed_with_record_and_sidecar(node: FakeNode, bench: ExecWorkspace) -> None:
     done = bench.run("--json")
     assert done.status == 0, done.errors
     assert bench.released.read_text() == PATIENTS
@@ -79,7 +77,7 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(
 
 
 @pytest.mark.quick
-def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_start_is_recorded_before_command_runs(node: FakeNode, bench: ExecWorkspace) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"import pathlib\npathlib.Path({str(marker)!r}).touch()\n")
     seen: list[bool] = []
@@ -95,7 +93,7 @@ def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Ex
     assert "released: not written" in done.errors
 
 
-def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
+def test_output_violating_permit_is_discarded_and_previous_version_is_kept(
     node: FakeNode, bench: ExecWorkspace
 ) -> None:
     assert bench.run().status == 0
@@ -122,9 +120,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert [version.read_text() for version in list_earlier_versions(bench.released)] == [PATIENTS]
 
 
-def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_command_receives_permitted_columns_in_environment(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = make_restrict_decider(["time"])
     bench.work.write_text(
         "import csv, json, os\n"
@@ -140,7 +136,7 @@ def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(
 
 
 @pytest.mark.parametrize("line", ["open(__file__, 'a').write('# more')", "os.unlink(__file__)"])
-def test_code_that_was_changed_while_it_ran_makes_nothing(
+def test_output_is_discarded_if_code_changes_during_run(
     node: FakeNode, bench: ExecWorkspace, line: str
 ) -> None:
     bench.work.write_text(WORK_SCRIPT + line)
@@ -149,7 +145,7 @@ def test_code_that_was_changed_while_it_ran_makes_nothing(
     assert (len(node.discards), bench.released.exists()) == (1, False)
 
 
-def test_a_package_that_was_installed_while_it_ran_makes_nothing(
+def test_output_is_discarded_if_package_is_installed_during_run(
     node: FakeNode, bench: ExecWorkspace, tmp_path: Path
 ) -> None:
     (site := tmp_path / "site").mkdir()
@@ -164,7 +160,7 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
-def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_non_tabular_output_is_committed_whole_or_refused(node: FakeNode, bench: ExecWorkspace) -> None:
     text = INTENT.replace('format = "csv"', 'format = "file"\nmedia_type = "application/pdf"')
     bench.intent.write_text(text)
     assert bench.run().status == 0
@@ -177,9 +173,7 @@ def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, be
     assert len(node.list_requests("/v1/starts", object)) == 1
 
 
-def test_without_a_policy_the_files_are_put_in_place_and_no_record_is_made(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_ungoverned_output_is_written_without_record(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = decide_ungoverned
     get_sidecar_path(bench.patients).unlink()
     node.ledger.clear()
@@ -199,7 +193,7 @@ def nothing_governed(form: Any) -> Any:
 # What is not
 
 
-def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_refused_step_does_not_start_and_reports_cause(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = decide_refuse
     done = bench.run()
     assert done.status == 1
@@ -210,7 +204,7 @@ def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: Exec
 
 
 @pytest.mark.parametrize("written", [True, False])
-def test_another_organizations_asset_is_refused_before_anything_runs(
+def test_writing_other_organizations_asset_is_refused_before_run(
     node: FakeNode, bench: ExecWorkspace, *, written: bool
 ) -> None:
     """Also where the node has not said yet whose is what."""
@@ -225,7 +219,7 @@ def test_another_organizations_asset_is_refused_before_anything_runs(
     assert (node.calls, bench.released.exists()) == ([], False)
 
 
-def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_output_accepts_fully_qualified_asset_name(node: FakeNode, bench: ExecWorkspace) -> None:
     node.set_governed_patterns("*/patients")
     bench.intent.write_text(INTENT.replace('asset = "released"', f'asset = "{MEMBER}/released"'))
     node.otherwise = decide_ungoverned
@@ -233,7 +227,7 @@ def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: ExecWorkspace) -
     assert [each.asset for form in node.steps for each in form.outputs] == [f"{MEMBER}/released"]
 
 
-def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
+def test_deferred_step_prints_instructions_and_resumes_with_same_run(
     node: FakeNode, bench: ExecWorkspace
 ) -> None:
     node.otherwise = decide_defer
@@ -246,14 +240,14 @@ def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
     assert [form.run for form in node.steps] == ["night-7", "night-7"]
 
 
-def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_wait_option_waits_until_deferred_step_is_permitted(node: FakeNode, bench: ExecWorkspace) -> None:
     node.decisions["release"] = [decide_defer, decide_defer, decide_execute]
     done = bench.run("--wait", 60)
     assert done.status == 0, done.errors
     assert "is waiting for an approval by health/dpo" in done.errors
 
 
-def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_modified_input_is_refused_before_command_starts(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     done = bench.run("--json")
     assert (done.status, done.json["status"]) == (1, None)
@@ -272,7 +266,7 @@ def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, b
 
 
 @pytest.mark.quick
-def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_local_refusal_is_distinguished_from_member_votes(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     node.otherwise = lambda form: replace(decide_execute(form), votes={MEMBER: "execute"})
     said = bench.run().errors
@@ -281,7 +275,7 @@ def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Exec
     assert f"vote from {MEMBER}: execute" in said
 
 
-def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_command_reads_verified_copy_of_input(node: FakeNode, bench: ExecWorkspace) -> None:
     def swap(form: ReadRequest) -> None:
         bench.patients.write_text("time,sex\n9,9\n")
 
@@ -290,7 +284,7 @@ def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Exec
     assert bench.released.read_text() == PATIENTS
 
 
-def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
+def test_failed_command_commits_nothing_and_propagates_exit_status(
     node: FakeNode, bench: ExecWorkspace
 ) -> None:
     bench.work.write_text(WORK_SCRIPT + "raise SystemExit(7)\n")
@@ -305,7 +299,7 @@ def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
     )
 
 
-def test_without_a_node_nothing_is_started(bench: ExecWorkspace, node: FakeNode) -> None:
+def test_command_does_not_start_when_node_is_unavailable(bench: ExecWorkspace, node: FakeNode) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"open({str(marker)!r}, 'w')\n")
     node.status, node.raw = 503, b'{"code": "no_quorum", "message": "starting"}'
@@ -320,7 +314,7 @@ def test_without_a_node_nothing_is_started(bench: ExecWorkspace, node: FakeNode)
 
 @pytest.mark.quick
 @pytest.mark.parametrize("reads", [False, True])
-def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
+def test_expired_permit_is_replaced_only_for_step_without_inputs(
     node: FakeNode, bench: ExecWorkspace, *, reads: bool
 ) -> None:
     """What is decided then may rest on newer inputs than those that the command is given."""
@@ -342,9 +336,7 @@ def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
         assert [each.intent for each in node.materializations] == ["cd" * 32]
 
 
-def test_a_program_that_is_not_there_is_said_before_anything_is_asked(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_missing_program_is_reported_before_contacting_node(node: FakeNode, bench: ExecWorkspace) -> None:
     done = bench.run(command=("no-such-program",))
     assert (done.status, node.calls) == (2, [])
     assert "no-such-program" in done.errors
@@ -354,7 +346,7 @@ def test_a_program_that_is_not_there_is_said_before_anything_is_asked(
 
 
 @pytest.mark.parametrize("when", ["started", "working", "before the record", "after the record"])
-def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
+def test_killed_writer_leaves_version_matching_node_record(
     node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     assert bench.run().status == 0
@@ -407,7 +399,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert bench.list_staged_files() == []
 
 
-def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_work_directory_of_running_process_is_not_cleaned_up(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.work.write_text("print('ready', flush=True)\ninput()\n" + WORK_SCRIPT)
     slow = bench.start(stdin=PIPE)
     assert slow.stdout is not None
@@ -423,7 +415,7 @@ def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, b
 
 
 @pytest.mark.quick
-def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> None:
+def test_code_digest_covers_command_and_listed_files(tmp_path: Path) -> None:
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "a.R").write_text("1")
     (tmp_path / "lib" / ".hidden").mkdir()
@@ -437,7 +429,7 @@ def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> 
 
 
 @pytest.mark.quick
-def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) -> None:
+def test_oversized_code_directory_is_rejected_without_reading_it_fully(tmp_path: Path) -> None:
     """It may hold data: here more than any memory."""
     with (tmp_path / "data.bin").open("wb") as file:
         file.truncate(2**42)
@@ -447,7 +439,7 @@ def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) ->
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("linked", "is_same"), [("", True), ("bin", False), ("bin/python", False)])
-def test_only_a_link_to_the_whole_environment_gives_this_python(
+def test_only_symlink_to_whole_virtualenv_counts_as_current_python(
     tmp_path: Path, linked: str, *, is_same: bool
 ) -> None:
     link = tmp_path / "venv" / linked
@@ -456,7 +448,9 @@ def test_only_a_link_to_the_whole_environment_gives_this_python(
     assert is_current_interpreter(tmp_path / "venv/bin/python") == is_same
 
 
-def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_context_is_measured_only_for_current_python_environment(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     assert is_current_interpreter(Path(sys.executable))
     assert not is_current_interpreter(Path("/bin/sh"))
     bench.run()
@@ -467,7 +461,7 @@ def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, 
     assert without.context is None
 
 
-def test_no_dagster_is_imported() -> None:
+def test_exec_does_not_import_dagster() -> None:
     code = "import sys, comity.steps.exec.governed_process as p\nsys.exit('dagster' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", code], check=False).returncode == 0
 
@@ -510,7 +504,7 @@ def test_no_dagster_is_imported() -> None:
         ("[inputs", "[[inputs", "inputs"),
     ],
 )
-def test_what_is_wrong_in_an_intent_file_is_named(
+def test_intent_file_error_reports_problem_and_line(
     node: FakeNode, bench: ExecWorkspace, old: str, new: str, said: str
 ) -> None:
     node.set_governed_patterns("*/patients", f"{MEMBER}/released")
@@ -538,7 +532,7 @@ def test_what_is_wrong_in_an_intent_file_is_named(
         ("own/made_before.csv.comity", "the .comity extension is reserved"),
     ],
 )
-def test_no_output_takes_the_place_of_another_file(
+def test_output_path_colliding_with_another_file_is_rejected(
     node: FakeNode, bench: ExecWorkspace, file: str, said: str
 ) -> None:
     (bench.folder / "lib").mkdir()
@@ -549,7 +543,7 @@ def test_no_output_takes_the_place_of_another_file(
     assert f"outputs.second.file: {said}" in done.errors
 
 
-def test_an_asset_may_be_made_in_the_place_where_it_was_read(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_asset_can_overwrite_its_own_input_file(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.intent.write_text(
         INTENT.replace('"released"', '"patients"').replace("released.csv", "patients.csv")
     )
@@ -557,7 +551,7 @@ def test_an_asset_may_be_made_in_the_place_where_it_was_read(node: FakeNode, ben
     assert node.materializations[0].asset == f"{MEMBER}/patients"
 
 
-def test_an_intent_file_without_end_is_not_read(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_oversized_intent_file_is_rejected(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.intent.write_text(INTENT + "#" * 300_000)
     assert bench.run().status == 2
 
@@ -584,7 +578,7 @@ OUTPUT = st.fixed_dictionaries(
         }
     )
 )
-def test_a_hostile_plan_is_a_plan_or_an_error_of_ours(values: dict[str, Any]) -> None:
+def test_fuzzed_plan_values_parse_or_raise_config_error(values: dict[str, Any]) -> None:
     try:
         plan = read_plan(TomlDocument("intent.toml", "", values | GIVEN))
     except ConfigError:
@@ -602,7 +596,7 @@ def test_a_hostile_plan_is_a_plan_or_an_error_of_ours(values: dict[str, Any]) ->
     st.binary(max_size=200)
     | st.text(max_size=200).map(lambda text: (INTENT + text).encode("utf-8", "replace"))
 )
-def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
+def test_fuzzed_intent_file_bytes_parse_or_raise_config_error(data: bytes) -> None:
     try:
         document = parse_toml(data, 262_144, "intent.toml")
         read_plan(replace(document, values=document.values | GIVEN))
@@ -610,7 +604,7 @@ def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
         return
 
 
-def test_what_a_node_says_of_a_sidecar_is_not_believed(
+def test_malformed_sidecar_from_node_leaves_output_staged(
     node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from comity.node.client.step_schemas import MaterializationResponse

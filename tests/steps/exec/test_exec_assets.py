@@ -47,7 +47,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["inputs", "outputs"])
-def test_a_file_is_the_asset_that_its_records_name(tmp_path: Path, file: Path, kind: str) -> None:
+def test_declared_asset_must_match_sidecar(tmp_path: Path, file: Path, kind: str) -> None:
     for asset in (OWN, MADE.asset):
         check(tmp_path, asset, kind=kind)
     for asset, partition in (("biling", PART), (f"other.example/{OWN}", PART), (OWN, "another")):
@@ -62,9 +62,7 @@ def test_a_file_is_the_asset_that_its_records_name(tmp_path: Path, file: Path, k
         check(tmp_path, OWN, kind=kind, member="reader.example")
 
 
-def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
-    tmp_path: Path, file: Path
-) -> None:
+def test_input_without_sidecar_is_identified_by_earlier_versions(tmp_path: Path, file: Path) -> None:
     before = file.parent / VERSIONS_FOLDER / f"{file.name}.{1:016x}"
     before.parent.mkdir()
     get_sidecar_path(file).rename(get_sidecar_path(before))
@@ -74,7 +72,7 @@ def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
         check(tmp_path, "biling")
 
 
-def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: Path, file: Path) -> None:
+def test_unreadable_sidecar_does_not_make_input_ungoverned(tmp_path: Path, file: Path) -> None:
     get_sidecar_path(file).write_bytes(build_sidecar(1)[:-9])
     with pytest.raises(ConfigError, match=r"Cannot read .*x\.csv\.comity"):
         check(tmp_path, "biling")
@@ -82,7 +80,7 @@ def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: P
     check(tmp_path, OWN)
 
 
-def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
+def test_changed_input_error_suggests_fix_except_for_partner_assets() -> None:
     answer = ReadResponse(admitted=False, causes=[CodedReason("content_changed", message="the bytes differ")])
     (own,), (partners,) = (
         list_rejection_causes(answer, partners=False),

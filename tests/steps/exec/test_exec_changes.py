@@ -22,16 +22,14 @@ def only_time_is_listed(form: StepRequest) -> StepResponse:
     return replace(answer, outputs=[replace(each, columns=["time"]) for each in answer.outputs])
 
 
-def test_a_column_that_the_policy_does_not_list_is_named(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_reports_dropped_column_not_listed_in_policy(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = only_time_is_listed
     done = bench.run()
     assert "dropped column 'sex' (not listed in `columns` in the policy entry for released)" in done.errors
     assert (done.status, bench.released.read_text()) == (0, "time\n1\n2\n3\n")
 
 
-def test_the_report_has_the_columns_and_rows_that_comity_left_out(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_report_includes_withheld_columns_and_rows(node: FakeNode, bench: ExecWorkspace) -> None:
     node.otherwise = make_restrict_decider(["time"], BY_SEX)
     report = bench.run("--json").json
     assert find_type_mismatches("ExecReport", report) == []
@@ -42,7 +40,7 @@ def test_the_report_has_the_columns_and_rows_that_comity_left_out(
 
 
 @pytest.mark.parametrize("setting", ["", 'beyond_permit = "discard"'])
-def test_groups_that_comity_cannot_see_get_no_record(
+def test_output_missing_group_column_is_not_recorded(
     node: FakeNode, bench: ExecWorkspace, setting: str
 ) -> None:
     node.otherwise = make_restrict_decider(["time"], BY_SEX)
@@ -55,7 +53,7 @@ def test_groups_that_comity_cannot_see_get_no_record(
     assert (node.materializations, bench.released.exists()) == ([], False)
 
 
-def test_a_recording_whose_answer_is_lost_is_asked_for_again(
+def test_recording_is_retried_after_lost_response(
     node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = FakeNode._actuate

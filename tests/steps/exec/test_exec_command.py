@@ -34,7 +34,9 @@ def end(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_the_output_is_the_commands_own(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_command_stdout_passes_through_or_goes_to_stderr_with_json(
+    node: FakeNode, bench: ExecWorkspace
+) -> None:
     with bench.work.open("a") as work:
         work.write("print('its own words')\n")
     done = bench.run()
@@ -46,7 +48,7 @@ def test_the_output_is_the_commands_own(node: FakeNode, bench: ExecWorkspace) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
-def test_a_signal_reaches_the_command_and_its_end_is_told(
+def test_forwards_signal_and_propagates_exit_status(
     node: FakeNode, bench: ExecWorkspace, number: signal.Signals
 ) -> None:
     bench.work.write_text(
@@ -64,7 +66,7 @@ def test_a_signal_reaches_the_command_and_its_end_is_told(
 
 
 @pytest.mark.slow
-def test_a_command_that_a_signal_ended_is_told_as_a_shell_does(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_killed_command_exits_with_128_plus_signal_number(node: FakeNode, bench: ExecWorkspace) -> None:
     bench.work.write_text("import os\nos.kill(os.getpid(), 9)\n")
     assert bench.run().status == 128 + 9
     assert node.materializations == []
@@ -75,14 +77,14 @@ AFTER_ITS_END = "while kill -0 $$ 2>/dev/null; do :; done"
 
 
 @pytest.mark.slow
-def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_waits_for_background_process_to_finish_writing(node: FakeNode, bench: ExecWorkspace) -> None:
     late = f'({AFTER_ITS_END}; cat "$COMITY_INPUT_PATIENTS" > "$COMITY_OUTPUT_RELEASED") &'
     done = bench.run(command=("sh", "-c", late))
     assert (done.status, bench.released.read_text()) == (0, PATIENTS), done.errors
 
 
 @pytest.mark.slow
-def test_what_is_left_in_another_group_is_waited_for(end: Path) -> None:
+def test_waits_for_background_process_in_another_process_group(end: Path) -> None:
     """As by what `timeout` starts."""
     apart = "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])"
     stays = f"(read line < {end}) > /dev/null 2>&1 &"
@@ -91,7 +93,9 @@ def test_what_is_left_in_another_group_is_waited_for(end: Path) -> None:
     assert done.splitlines()[-1] == str(process_command.CommandExit(0, has_leftovers=True))
 
 
-def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: ExecWorkspace, end: Path) -> None:
+def test_output_is_discarded_if_background_process_is_still_running(
+    node: FakeNode, bench: ExecWorkspace, end: Path
+) -> None:
     """A signal ends the waiting for what the command leaves running."""
     copy = 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'
     stays = f"({AFTER_ITS_END}; kill $PPID; read line < '{end}') > /dev/null 2>&1 &"
@@ -104,7 +108,7 @@ def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: ExecWorkspac
 
 
 @pytest.mark.parametrize("left", [False, True])
-def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
+def test_detects_background_processes_without_subreaper_support(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: Path, *, left: bool
 ) -> None:
     """As on macOS."""
@@ -129,7 +133,7 @@ print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """Runs a command in a process of its own."""
 
 
-def test_children_that_were_there_before_are_none_of_the_commands(end: Path) -> None:
+def test_ignores_preexisting_child_processes(end: Path) -> None:
     """As the `tee` of a script that begins with `exec > >(tee FILE)` and ends with `exec comity exec`."""
     script = f"""(read line < '{end}') > /dev/null 2>&1 &
         exec "$@" """
@@ -138,7 +142,7 @@ def test_children_that_were_there_before_are_none_of_the_commands(end: Path) -> 
     assert done == f"{process_command.CommandExit(0)}\n"
 
 
-def test_a_command_sees_the_end_of_a_process_that_it_has_let_go(tmp_path: Path) -> None:
+def test_reaps_orphaned_process_while_command_runs(tmp_path: Path) -> None:
     name = tmp_path / "pid"
     lets_go = f"(sh -c 'echo $$ > {name}' &); while [ ! -s '{name}' ]; do :; done"
     waits = f"while kill -0 $(cat '{name}') 2>/dev/null; do :; done"
@@ -146,7 +150,7 @@ def test_a_command_sees_the_end_of_a_process_that_it_has_let_go(tmp_path: Path) 
     assert done == f"{process_command.CommandExit(0)}\n"
 
 
-def test_a_signal_that_is_ignored_stays_so() -> None:
+def test_ignored_signal_remains_ignored() -> None:
     """As the hangup under `nohup`."""
     both = "trap 'exit 40' TERM; kill -HUP $PPID; kill -TERM $PPID; while :; do :; done"
     ignores = """trap '' HUP
@@ -155,7 +159,7 @@ def test_a_signal_that_is_ignored_stays_so() -> None:
     assert done == f"{process_command.CommandExit(40)}\n"
 
 
-def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
+def test_signal_arriving_just_before_wait_is_not_lost() -> None:
     with process_command._forward_signals() as signals:
         os.kill(os.getpid(), signal.SIGUSR1)
         assert select.select([signals.wakeup_fd], [], [], EXIT_TIMEOUT_S)[0]
@@ -163,7 +167,7 @@ def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
         assert signals._pending_signals == [signal.SIGUSR1]
 
 
-def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waits_for_command_that_cannot_be_signaled(monkeypatch: pytest.MonkeyPatch) -> None:
     """As one that `sudo` runs."""
 
     def refused(_pid: int, _number: int) -> None:
@@ -174,7 +178,7 @@ def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.M
     assert done == process_command.CommandExit(3)
 
 
-def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() -> None:
+def test_reports_exit_status_when_sigchld_is_ignored() -> None:
     ignores = (
         "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "
         "os.execv(sys.argv[1], sys.argv[1:])"

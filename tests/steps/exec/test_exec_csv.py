@@ -19,9 +19,7 @@ TEXT = "time;site\n1,5;Zoë\n"
 
 
 @pytest.mark.slow
-def test_each_output_is_one_table_or_names_the_setting_that_decides(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_csv_output_is_normalized_or_reported_as_ambiguous(node: FakeNode, bench: ExecWorkspace) -> None:
     outputs = [
         OUTPUT.format("known"),
         OUTPUT.format("asked"),
@@ -57,7 +55,7 @@ def test_each_output_is_one_table_or_names_the_setting_that_decides(
         ("units = 1", "true or false"),
     ],
 )
-def test_a_setting_without_a_meaning_is_found_before_anything_runs(line: str, problem: str) -> None:
+def test_invalid_csv_setting_is_rejected_when_parsing_intent_file(line: str, problem: str) -> None:
     text = GIVEN + HEAD + OUTPUT.format("visits") + line
     with pytest.raises(ConfigError, match=problem):
         read_plan(parse_toml(text.encode(), 10_000, "import.toml"))

@@ -78,11 +78,11 @@ class Work:
         return pd.read_csv(self.folder / "data/partner_export.csv")
 
 
-def test_commands_of_the_page_exist() -> None:
+def test_documented_commands_exist() -> None:
     assert [find_usage_error(step.command) for step in TYPED] == [""] * len(TYPED)
 
 
-def test_every_key_of_an_intent_file_is_in_the_reference() -> None:
+def test_reference_documents_every_intent_file_key() -> None:
     from comity.steps.exec.intent_file import PlannedInput, PlannedOutput, ProcessPlan
 
     reference = (PAGE.parent / "reference/intent-file.md").read_text()
@@ -93,7 +93,7 @@ def test_every_key_of_an_intent_file_is_in_the_reference() -> None:
 
 
 @pytest.mark.slow
-def test_the_example_of_the_page_under_a_real_node(place: Path) -> None:
+def test_documented_example_runs_against_real_node(place: Path) -> None:
     rows = {"patient_id": ["p1", "p2"], "email": ["a@b.org", "c@d.org"], "ward": ["n", "s"], "days": [3, 0]}
     with run_documented_clinic() as node:
         work = Work(place, node.home, pd.DataFrame(rows), first="")
@@ -110,7 +110,7 @@ def test_the_example_of_the_page_under_a_real_node(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_what_the_page_says_is_not_made(place: Path) -> None:
+async def test_documented_failure_cases_commit_nothing(place: Path) -> None:
     async with run_solo_node(place, policy=policy()) as house:
         work = Work(place, house.home.path)
         copy = IMPORT.partition(" -- ")[2]
@@ -145,7 +145,7 @@ async def test_what_the_page_says_is_not_made(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_script_reads_what_dagster_made_once_its_owner_allows_it(place: Path) -> None:
+async def test_script_reads_dagster_output_once_owner_allows_trust_downgrade(place: Path) -> None:
     async with run_solo_node(place, policy=policy()) as house:
         work = Work(place, house.home.path)
 
@@ -177,7 +177,7 @@ async def test_a_script_reads_what_dagster_made_once_its_owner_allows_it(place: 
 
 
 @pytest.mark.slow
-async def test_a_purpose_that_no_rule_names_is_said_before_anything_is_decided(place: Path) -> None:
+async def test_warns_about_unknown_purpose_before_decision(place: Path) -> None:
     async with run_solo_node(place) as house:
         bench = ExecWorkspace(place / "work", house.home.path)
         assert "warning" not in (await trio.to_thread.run_sync(bench.run)).errors

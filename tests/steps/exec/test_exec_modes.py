@@ -83,7 +83,7 @@ def became(done: ExecResult) -> Any:
     return report["way"], report["outputs"]["made"]["became"]
 
 
-async def test_a_process_works_in_every_way(place: Path) -> None:
+async def test_command_runs_in_every_execution_mode(place: Path) -> None:
     async with run_solo_node(place, policy=build_policy_body(purposes=PURPOSES)) as house:
         here = await tried(place, house)
         done = await here.run("a", "dry_run")
@@ -107,9 +107,7 @@ async def test_a_process_works_in_every_way(place: Path) -> None:
         assert here.bench.list_staged_files() == []
 
 
-async def test_a_process_in_a_preview_leaves_production_as_it_was(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_preview_run_leaves_production_unchanged(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_solo_node(place, policy=build_policy_body(purposes=PURPOSES)) as house:
         production = Tried(place, house, (await publish_automation_credential(house)).id.hex())
         record = await publish_automation_credential(house, subject="node/pr-12", realms=("preview/pr-12",))
@@ -145,7 +143,7 @@ async def test_a_process_in_a_preview_leaves_production_as_it_was(
         }
 
 
-async def test_what_cannot_be_done_in_a_way_is_done_in_another_or_says_so(place: Path) -> None:
+async def test_unsupported_execution_mode_falls_back_or_fails(place: Path) -> None:
     async with run_solo_node(place, policy=build_policy_body(purposes=PURPOSES)) as house:
         here = await tried(place, house)
         # Of bytes that are no table there is no sample; a dry run there is.

@@ -51,7 +51,7 @@ def making_three(bench: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\
         "open(p, 'w').truncate(5 * 2**30)",
     ],
 )
-def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
+def test_non_regular_file_is_discarded_and_other_outputs_are_committed(
     node: FakeNode, bench: ExecWorkspace, planted: str
 ) -> None:
     making_three(bench, planted)
@@ -70,9 +70,7 @@ def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
 
 
 @pytest.mark.slow
-def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
-    node: FakeNode, bench: ExecWorkspace
-) -> None:
+def test_started_outputs_are_not_restarted_when_permit_expires(node: FakeNode, bench: ExecWorkspace) -> None:
     """Each start counts as an attempt."""
     making_three(bench, "")
 
@@ -89,7 +87,7 @@ def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
 
 
 @pytest.mark.slow
-def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
+def test_all_outputs_are_reported_when_some_fail_to_record(
     node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     making_three(bench)
@@ -116,7 +114,7 @@ def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
 
 
 @pytest.mark.slow
-def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(
+def test_output_that_cannot_be_moved_is_reported_with_its_record(
     node: FakeNode, bench: ExecWorkspace
 ) -> None:
     in_the_way = str(bench.own / "second.csv" / "in the way")
@@ -134,7 +132,7 @@ def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("name", ["second.csv", "second.csv.comity"])
-def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
+def test_directory_at_output_path_is_rejected_before_start(
     node: FakeNode, bench: ExecWorkspace, name: str
 ) -> None:
     making_three(bench)
@@ -147,7 +145,7 @@ def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("leads_to", ["", "pipe", "/proc/self/fd/1"])
-def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
+def test_pipe_or_symlink_to_pipe_is_not_overwritten(
     node: FakeNode, bench: ExecWorkspace, leads_to: str
 ) -> None:
     """As `/dev/null` would be for the whole machine, by somebody who is root and wants no output."""
@@ -163,7 +161,7 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
 
 
 @pytest.mark.slow
-def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_csv_with_more_cells_than_header_is_discarded(node: FakeNode, bench: ExecWorkspace) -> None:
     """R's `write.table` writes the names of rows so."""
     node.otherwise = make_restrict_decider(["time"])
     bench.work.write_text(
@@ -176,7 +174,7 @@ def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: ExecWor
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("sites", [("007", "7", "7.0"), ("", "", "")])
-def test_a_sample_has_the_groups_of_what_the_command_wrote(
+def test_sampled_output_is_grouped_by_values_as_written(
     node: FakeNode, bench: ExecWorkspace, sites: tuple[str, ...]
 ) -> None:
     decide = make_restrict_decider(
@@ -191,7 +189,7 @@ def test_a_sample_has_the_groups_of_what_the_command_wrote(
 
 
 @pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
-def test_a_command_that_wrote_nothing_is_told_where_it_was_expected(
+def test_missing_output_error_explains_expected_path(
     node: FakeNode, bench: ExecWorkspace, decide: DecisionFunction
 ) -> None:
     node.otherwise = decide

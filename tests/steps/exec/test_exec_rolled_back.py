@@ -42,7 +42,7 @@ async def fail(house: InProcessNode, version: str) -> None:
     assert (await house.call_api(lambda client: client.publish_verification(form), "operator")).counts
 
 
-async def test_a_version_that_was_found_wrong_gives_way(place: Path) -> None:
+async def test_invalidated_version_is_rolled_back_to_last_valid_version(place: Path) -> None:
     """Nobody reads in between, and the store keeps one version before: that has to be the one that stands."""
     async with run_solo_node(place) as house:
         bench = ExecWorkspace(place / "work", house.home.path)

@@ -77,7 +77,7 @@ def refusal(node, stored):
 @pytest.mark.parametrize(
     ("rules", "change"), [("classed", {}), ("withheld", {"anew": True}), ("classed", {"to": "contact"})]
 )
-def test_a_dropped_or_renamed_column_is_refused_until_the_advised_rewrite(node, table_in, rules, change):
+def test_dropped_or_renamed_withheld_column_is_refused_until_rewrite(node, table_in, rules, change):
     stored = table_in(rules)
     stored.create(build_visits_table(1), MAPPING)
     stored.alter_column("email", **change)
@@ -98,7 +98,7 @@ def test_a_dropped_or_renamed_column_is_refused_until_the_advised_rewrite(node, 
 
 
 @pytest.mark.parametrize(("rules", "to"), [("classed", ""), ("withheld", "ward")])
-def test_a_harmless_column_may_be_dropped_or_renamed(node, table_in, rules, to):
+def test_unrestricted_column_can_be_dropped_or_renamed(node, table_in, rules, to):
     stored = table_in(rules)
     stored.create(blank(1).rename_columns({"ward": "care-unit"}), MAPPING)
     stored.alter_column("care-unit", to)
@@ -110,7 +110,7 @@ def test_a_harmless_column_may_be_dropped_or_renamed(node, table_in, rules, to):
     )
 
 
-def test_a_dropped_column_needs_its_pseudonyms_and_may_have_no_fields(node, table_in):
+def test_dropped_column_with_unmasked_values_or_nested_fields_is_refused(node, table_in):
     stored = table_in("own/several")
     stored.create(build_visits_table(10, 20).drop_columns("born"), MAPPING)
     stored.alter_column("email", anew=True)
@@ -122,7 +122,7 @@ def test_a_dropped_column_needs_its_pseudonyms_and_may_have_no_fields(node, tabl
 
 
 @pytest.mark.parametrize(("rules", "why"), [("withheld", "'email'"), ("own/flagged", "without_flagged")])
-def test_rows_that_are_only_marked_as_deleted_count(node, table_in, rules, why):
+def test_soft_deleted_rows_are_checked(node, table_in, rules, why):
     stored = table_in(rules)
     stored.create(pa.concat_tables([build_visits_table(1, flagged=1), blank(2)]).combine_chunks(), VECTORS)
     stored.soft_delete_first_row()
@@ -136,7 +136,7 @@ def test_rows_that_are_only_marked_as_deleted_count(node, table_in, rules, why):
 
 
 @only(["delta"])
-def test_an_overwrite_by_a_deletion_vector_gets_no_record(node, table_in):
+def test_overwrite_using_deletion_vector_is_refused(node, table_in):
     stored = table_in("withheld")
     stored.create(build_visits_table(1), VECTORS)
     with pytest.raises(comity.WriteRefused, match="hidden by a deletion vector"):
@@ -150,7 +150,7 @@ def test_an_overwrite_by_a_deletion_vector_gets_no_record(node, table_in):
 
 
 @only(["delta"])
-def test_old_files_are_checked_again_if_the_write_renames_a_column(node, table_in):
+def test_old_files_are_rechecked_when_write_renames_column(node, table_in):
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "contact": [MARKER]}), MAPPING)
     with pytest.raises(comity.WriteRefused, match="'email'"):
@@ -160,7 +160,7 @@ def test_old_files_are_checked_again_if_the_write_renames_a_column(node, table_i
 
 
 @only(["iceberg"])
-def test_delete_files_and_paths_count(node, table_in):
+def test_iceberg_delete_files_and_file_paths_are_checked(node, table_in):
     stored = table_in("withheld")
     stored.write(blank(1, 2))
     stored.soft_delete_first_row(MARKER)
@@ -176,7 +176,7 @@ def test_delete_files_and_paths_count(node, table_in):
 
 
 @only(["iceberg"])
-def test_a_record_of_an_earlier_release_does_not_vouch_for_the_files(node, table_in, monkeypatch):
+def test_record_from_older_release_does_not_skip_file_check(node, table_in, monkeypatch):
     stored, listed = table_in("withheld"), table_in("own/hidden")
     stored.write(build_visits_table(1))
     stored.alter_column("email")
@@ -189,7 +189,7 @@ def test_a_record_of_an_earlier_release_does_not_vouch_for_the_files(node, table
     assert write_governed_table(node, listed, build_visits_table(3)).rows == 2
 
 
-def test_a_pinned_version_is_read_as_pinned_or_refused(node, table_in):
+def test_pinned_version_is_readable_until_newer_version_is_recorded(node, table_in):
     stored = table_in("own/plain")
     write_governed_table(node, stored, build_visits_table(1))
     pinned = LakeTable(stored.format, stored.folder, stored.asset)
@@ -204,7 +204,7 @@ def test_a_pinned_version_is_read_as_pinned_or_refused(node, table_in):
         read_governed_ids(node, pinned)
 
 
-def test_a_partition_without_any_new_row_gets_no_record(node, table_in):
+def test_partition_write_with_rows_only_in_other_partitions_is_refused(node, table_in):
     stored = table_in("withheld")
     options = {"partition_column": "ward", "save": partial(stored.write, partition_by="ward")}
     for key, rows in (("B", build_visits_table(1)), ("A", build_visits_table(2, ward="C"))):
@@ -216,7 +216,7 @@ def test_a_partition_without_any_new_row_gets_no_record(node, table_in):
 
 
 @only(["delta"])
-def test_a_partition_does_not_cut_a_group(node, table_in):
+def test_partition_that_splits_group_is_refused(node, table_in):
     stored = table_in("own/several")
     stored.write(build_visits_table(), partition_by="id")
     with pytest.raises(comity.WriteRefused, match="min_group_rows"):
@@ -226,7 +226,7 @@ def test_a_partition_does_not_cut_a_group(node, table_in):
 # The command
 
 
-def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
+def test_prune_removes_old_values_and_keeps_record_valid(node, table_in):
     stored = table_in("withheld")
     stored.create(build_visits_table(1), "enableChangeDataFeed")
     if stored.format == "iceberg":
@@ -257,7 +257,7 @@ def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
 
 
 @only(["delta"])
-def test_pruning_removes_the_values_of_partitions_and_keeps_the_retention(node, table_in):
+def test_prune_removes_partition_values_and_keeps_retention_setting(node, table_in):
     stored, retention = table_in("withheld"), {"delta.deletedFileRetentionDuration": "interval 9 days"}
     stored.write(build_visits_table(1), partition_by="email", configuration=retention)
     stored.write(blank(2), "overwrite")
@@ -268,7 +268,7 @@ def test_pruning_removes_the_values_of_partitions_and_keeps_the_retention(node, 
     )
 
 
-def test_current_files_are_named_and_not_rewritten(node, table_in):
+def test_prune_reports_current_files_without_rewriting_them(node, table_in):
     stored = table_in("classed")
     stored.write(build_visits_table(1))
     stored.write(blank(2))
@@ -283,7 +283,7 @@ def test_current_files_are_named_and_not_rewritten(node, table_in):
     assert (find_paths_containing(stored.path, MARKER), stored.read_sorted_column("id")) == ([], [1, 2])
 
 
-def test_pruning_spares_links_nested_tables_and_uncommitted_files(node, table_in, tmp_path):
+def test_prune_keeps_symlinks_nested_tables_and_uncommitted_files(node, table_in, tmp_path):
     stored = table_in("withheld")
     stored.write(build_visits_table(1))
     (first,) = stored.list_data_files()
@@ -307,7 +307,7 @@ def test_pruning_spares_links_nested_tables_and_uncommitted_files(node, table_in
     assert (len(answer["not_searched"]), first.exists(), stored.read_sorted_column("id")) == (3, True, [2])
 
 
-def test_pruning_spares_the_files_of_another_table(node, table_in):
+def test_prune_keeps_files_referenced_by_another_table(node, table_in):
     stored, clone = table_in("withheld"), table_in("own/plain")
     stored.write(build_visits_table(1))
     clone.write(build_visits_table())
@@ -327,7 +327,7 @@ def test_pruning_spares_the_files_of_another_table(node, table_in):
 
 
 @only(["iceberg"])
-def test_pruning_spares_a_branch_and_finds_snapshots_that_have_expired(node, table_in):
+def test_prune_keeps_branches_and_removes_files_of_expired_snapshots(node, table_in):
     stored = table_in("withheld")
     stored.write(build_visits_table(1))
     first = stored.load().current_snapshot().snapshot_id
@@ -341,7 +341,7 @@ def test_pruning_spares_a_branch_and_finds_snapshots_that_have_expired(node, tab
     assert find_paths_containing(stored.path, MARKER) == []
 
 
-def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(node, table_in):
+def test_prune_aborts_on_record_mismatch_or_concurrent_change(node, table_in):
     stored = table_in("withheld")
     write_governed_table(node, stored, build_visits_table(1))
     is_delta = stored.format == "delta"
@@ -354,7 +354,7 @@ def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(
 
 
 @only(["delta"])
-def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in, monkeypatch):
+def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in, monkeypatch):
     stored = table_in("classed")
     stored.write(blank(1))
     shutil.copy(stored.list_data_files()[0], stored.path / "copy.parquet")
@@ -374,7 +374,7 @@ def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in,
     assert [finding["columns"] for finding in prune(node, stored, 1)["findings"]] == [["ward"]]
 
 
-def test_wrong_names_are_explained(node, table_in):
+def test_prune_explains_invalid_table_catalog_or_asset(node, table_in):
     stored = table_in("withheld")
     assert "NAMESPACE.TABLE" in node.says(*words(stored), status=2)
     assert not stored.path.exists()
@@ -383,7 +383,7 @@ def test_wrong_names_are_explained(node, table_in):
     assert "requires --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
 
 
-def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):
+def test_spark_int96_timestamps_preserve_year_9999(tmp_path):
     rows = pa.table({"valid_to": pa.array([253_402_214_400_000_000], pa.timestamp("us", "UTC"))})
     deltalake.write_deltalake(tmp_path, rows)
     (file,) = tmp_path.glob("*.parquet")

@@ -62,14 +62,14 @@ def seen(value):
         (MORNING, "2024-01-21 11:00+01:00"),
     ],
 )
-def test_the_key_of_a_period_or_a_time_finds_its_rows(node, table_in, value, key):
+def test_period_or_timestamp_partition_key_selects_matching_rows(node, table_in, value, key):
     stored, options = table_in("classed"), {"partition": key, "partition_column": "seen"}
     partitioned(stored, seen(value), "seen").write(seen(value.replace(year=2023)))
     assert write_governed_table(node, stored, seen(value), **options).rows == 1
     assert read_governed_ids(node, stored, **options) == [1]
 
 
-def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_in):
+def test_mismatched_partition_key_or_rows_are_refused_before_write(node, table_in):
     stored = partitioned(table_in("classed"), seen(LOCAL), "seen")
     with pytest.raises(comity.WriteRefused, match="key 'week 3' is not compatible with column 'seen'"):
         write_governed_table(node, stored, None, partition="week 3", partition_column="seen")
@@ -87,7 +87,7 @@ def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_
 @pytest.mark.parametrize(
     ("key", "why"), [("2", "outside this run's partitions"), ("north", "is not compatible")]
 )
-def test_the_first_write_is_checked_too(node, table_in, key, why):
+def test_partition_is_validated_on_first_write(node, table_in, key, why):
     stored = table_in("classed")
     with pytest.raises(comity.WriteRefused, match=why):
         write_governed_table(node, stored, build_visits_table(1), partition=key, partition_column="id")
@@ -95,7 +95,7 @@ def test_the_first_write_is_checked_too(node, table_in, key, why):
 
 
 @pytest.mark.parametrize("rules", ["own/several", "own/persons"])
-def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_in, rules):
+def test_partition_that_splits_group_is_refused_before_write(node, table_in, rules):
     stored, options = (
         partitioned(table_in(rules), build_visits_table(), "id"),
         {"partition": "1", "partition_column": "id"},
@@ -126,7 +126,7 @@ def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_i
         ("overwrite", {"write_mode": "overwrite_schema"}),
     ],
 )
-def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
+def test_write_to_iceberg_branch_is_not_recorded(node, table_in, method, options):
     stored = table_in("own/plain")
     stored.write(build_visits_table(1, 2))
     table = stored.load()
@@ -141,7 +141,7 @@ def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
         )
 
 
-def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in):
+def test_append_to_different_table_is_not_recorded(node, table_in):
     stored, other = table_in("own/plain"), table_in("own/plain")
     write_governed_table(node, stored, build_visits_table(1))
     assert (
@@ -171,7 +171,7 @@ with comity.step(outputs=[comity.Asset(asset, load=load, save=save)], home=home,
 
 
 @only(["delta"])
-def test_a_load_that_imports_the_library_is_called_before_the_write(node, table_in, tmp_path):
+def test_loader_with_lazy_import_is_called_before_write(node, table_in, tmp_path):
     def run(asset, saved):
         command = [sys.executable, program, node.home, asset, stored.path, saved]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)

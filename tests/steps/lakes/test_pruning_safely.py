@@ -98,7 +98,7 @@ def make_old(folder):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COMITY_SEEDS", "200")) // 100))
-def test_every_current_row_stays_under_awkward_partition_values(stored, seed):
+def test_keeps_current_rows_with_special_characters_in_partition_values(stored, seed):
     chance = random.Random(seed)
     wards = [None, "a b", "a%20b", "Köln", "köln", "a/b"]
     wards += ["".join(chance.choices(PIECES, k=chance.randint(1, 4))) for _ in range(6)]
@@ -126,7 +126,7 @@ def test_every_current_row_stays_under_awkward_partition_values(stored, seed):
     )
 
 
-def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, stored, monkeypatch):
+def test_deletes_nothing_if_listed_path_differs_in_case(node, stored, monkeypatch):
     """As on a disk that ignores letter case, where two partitions share the folder of the first."""
     partitioned(stored, blank(1, ward="Paris"), "ward")
     stored.write(blank(2, ward="paris"), "overwrite")
@@ -147,7 +147,7 @@ def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, sto
     assert ("paris" in answer, contents(stored.path)) == (False, before)
 
 
-def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
+def test_reports_missing_current_file(node, stored):
     write_governed_table(node, stored, build_visits_table(1))
     write_governed_table(node, stored, build_visits_table(2))
     stored.list_data_files()[0].unlink()
@@ -158,7 +158,7 @@ def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
 
 @pytest.mark.parametrize("stored", ["iceberg"], indirect=True)
 @pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
-def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, setting):
+def test_table_with_external_files_is_not_reported_clean(node, stored, tmp_path, setting):
     stored.write(build_visits_table())
     stored.load().open_transaction().set_properties(
         {setting: f"file://{tmp_path}/other"}
@@ -183,7 +183,7 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
 
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
-def test_a_clone_keeps_a_file_that_it_spells_differently(node, stored, tmp_path):
+def test_keeps_file_that_clone_references_in_different_case(node, stored, tmp_path):
     clone = LakeTable("delta", tmp_path, make_unique_asset_name("own/plain"))
     partitioned(stored, blank(1, ward="Paris"), "ward")
     partitioned(clone, blank(), "ward")
@@ -212,7 +212,7 @@ class InBucket(LakeTable):
 
 
 @pytest.mark.parametrize("form", ["delta", "iceberg"])
-def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypatch):
+def test_table_with_noncurrent_object_versions_is_not_reported_clean(node, form, tmp_path, monkeypatch):
     with run_s3_subprocess(tmp_path) as server:
         variables = {"ENDPOINT_URL": server["endpoint_url"], "REGION": "eu-west-1", "ALLOW_HTTP": "true"}
         variables |= {"ACCESS_KEY_ID": server["key"], "SECRET_ACCESS_KEY": server["secret"]}
@@ -243,7 +243,7 @@ def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
-def test_an_older_deltalake_is_refused_before_anything_changes(node, stored, monkeypatch):
+def test_outdated_deltalake_is_rejected_before_any_change(node, stored, monkeypatch):
     monkeypatch.setattr(deltalake, "__version__", "1.6.6")
     for _ in ("without a table", "with a table"):
         with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.7'"):

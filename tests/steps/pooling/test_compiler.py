@@ -120,7 +120,7 @@ def run_on_extremes(database, plan):
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("sql", QUESTIONS)
-def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql):
+def test_query_matches_duckdb_and_handles_extreme_values(database, sql):
     question = compile_pooled_query(sql, [replace(VISITS, zeros=True)])
     given = {
         site: unchecked_answer(database, question.plan, site) for site in ("patient < 20", "patient >= 20")
@@ -137,7 +137,7 @@ def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql
     run_on_extremes(database, question.plan)
 
 
-def test_the_plan_has_one_text_and_its_explanation_runs(database):
+def test_plan_is_canonical_and_site_sql_runs(database):
     plan = compile_visits_query(
         "SELECT AGE//10*10, stddev(days), median(age), percentile_cont(.25) WITHIN GROUP (ORDER BY age)"
         " FROM visits WHERE 'male'==sex GROUP BY 1"
@@ -250,7 +250,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("sql", REFUSED)
-def test_a_refusal_says_what_to_write(sql):
+def test_unsupported_query_error_suggests_alternative(sql):
     with pytest.raises(PooledQueryError, match=re.escape(REFUSED[sql])):
         require_evaluable_expressions(compile_visits_query(sql))
 
@@ -259,12 +259,12 @@ def test_a_refusal_says_what_to_write(sql):
 @pytest.mark.parametrize(
     "test", ["age IS NULL = died", "died = NOT died IS TRUE", "NOT age IN (1) + 1", "1 = 2 > 3"]
 )
-def test_operators_that_parsers_group_differently_need_brackets(test):
+def test_ambiguous_operator_precedence_requires_parentheses(test):
     with pytest.raises(PooledQueryError, match="Put parentheses"):
         compile_visits_query(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
 
 
-def test_no_text_takes_long():
+def test_pathological_queries_are_handled_quickly():
     doubled = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
     texts = [f"count(*) AS a0, {doubled}", "1" + " + 1" * 4_000, "age" + "::int" * 3_000, "a." * 9_000 + "a"]
     for begin, end in (
@@ -291,7 +291,7 @@ def test_no_text_takes_long():
         assert time.thread_time() - began < 2, text[:40]
 
 
-def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
+def test_fuzzed_query_is_refused_or_handles_extreme_values(database):
     rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "2000"))
     dice, plans = random.Random(rounds), set()
     questions = [re.findall(r"'[^']*'|[\w.]+|//|::|[<>!]=|\S", sql) for sql in (*QUESTIONS, *REFUSED)]

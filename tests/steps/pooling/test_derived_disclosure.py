@@ -115,7 +115,7 @@ def test_sparse_and_skewed_columns_are_not_mistaken_for_related(site):
     assert not any(map(site.table.relations.find_related, columns))
 
 
-def test_many_dropouts_cost_only_groups_with_few_of_them(site):
+def test_related_means_are_withheld_only_for_groups_with_few_dropouts(site):
     offer(site, make_trial([7, *range(100, 112)]))
     assert query_withheld(site, *TRIAL) == query_withheld(site, *TRIAL, where="sex = 'male'") == []
     assert query_withheld(site, *TRIAL, where="n < 50") == ["after", "change"]
@@ -140,7 +140,7 @@ def test_concurrent_drafts_cannot_complete_a_relation(site):
     assert (site.memory.commit_draft("change"), site.memory.commit_draft("pulse")) == (False, True)
 
 
-def test_officer_can_release_a_related_sum_but_no_others_follow(site):
+def test_officer_release_of_related_sum_does_not_extend_to_subgroups(site):
     offer(site, make_trial())
     assert query_withheld(site, *TRIAL) == ["change"]
     assert query_withheld(site, "change", let_go=True) == query_withheld(site, *TRIAL) == []
@@ -155,7 +155,7 @@ def test_sums_released_by_0_5_count_toward_a_relation(site, released):
     assert query_withheld(site, "change", "pulse") == ["change"]
 
 
-def test_pending_sum_from_0_5_is_drafted_again(site):
+def test_pending_sum_drafted_by_0_5_cannot_be_committed(site):
     offer(site, make_trial())
     site.memory.save_draft("old", msgspec.msgpack.encode(draft_as_0_5(site, "SELECT avg(change) FROM t")))
     assert not site.memory.commit_draft("old")
@@ -172,13 +172,13 @@ def test_withholds_the_mean_of_a_category_with_a_rare_code(site, counts):
 
 
 @pytest.mark.parametrize("column", [CODE, replace(CODE, key=False)], ids=["key", "measure"])
-def test_difference_of_two_variances_does_not_count_a_code(site, column):
+def test_differencing_variances_does_not_reveal_code_count(site, column):
     offer(site, pd.DataFrame({"code": [0, 1, 2] * 20 + [0, 2] * 20 + [1]}), column)
     assert "/" in site.query_cells("stddev(code)")[1]
     assert "/" not in site.query_cells("stddev(code)", "n < 60")[1]
 
 
-def test_mean_of_codes_is_remembered_as_their_counts(site):
+def test_released_mean_of_codes_is_tracked_as_per_code_counts(site):
     offer(site, pd.DataFrame({"code": [0, 1, 2] * 20 + [0, 2] * 20 + [1]}), CODE)
     assert site.query_cells("avg(code)") == ["101/101"]
     assert site.query_cells("count(*)", "n < 60 AND code = 1") == ["17 to 20"]
@@ -189,14 +189,14 @@ def test_measure_with_a_rare_value_keeps_its_mean_but_not_its_sd(site):
     assert site.query_cells("stddev(code)") == ["153/93", "values"]
 
 
-def test_recoded_key_is_a_category(site):
+def test_measure_derived_from_key_is_treated_as_category(site):
     arms = make_codes(30, 3, 30, 30).code
     offer(site, pd.DataFrame({"arm": arms.astype(str), "dose": arms**2 / 2}), Column("arm", "text", key=True))
     assert site.query_cells("avg(dose)") == ["values"]
 
 
 @pytest.mark.parametrize(("rare", "expected"), [(3, "40 to 45"), (9, "42")])
-def test_counts_do_not_solve_a_mean_released_by_0_5(site, rare, expected):
+def test_counts_plus_mean_released_by_0_5_do_not_reveal_rare_code(site, rare, expected):
     offer(site, make_codes(42, rare, 30, 20), CODE)
     release_as_0_5(site, "code")
     assert site.query_cells("count(*)", by="code")[0] == expected

@@ -49,7 +49,7 @@ def is_exact(cells):
     return all(cell.replace("/", "").isdecimal() for cell in cells)
 
 
-def test_the_total_and_then_women_and_men_do_not_reveal_a_new_patient(site):
+def test_old_total_and_new_subtotals_do_not_reveal_added_patient(site):
     assert site.query_cells("sum(x)") == ["829/104"]
     site.offer(people(105), TERMS)
     assert is_exact(site.query_cells("sum(x)", "sex = 'female'"))
@@ -60,31 +60,31 @@ def test_the_total_and_then_women_and_men_do_not_reveal_a_new_patient(site):
     ]
 
 
-def test_a_total_of_persons_that_nobody_asked_for_does_not_free_the_total_of_rows(site):
+def test_implied_person_total_does_not_unlock_exact_row_total(site):
     assert site.query_cells(ROWS) == ["104"]
     site.offer(people(105, id=[f"patient{n % 104}" for n in range(105)]), TERMS)
     site.query_cells("count(DISTINCT id)", "sex = 'male'")
     assert site.query_cells(ROWS) == ["105 to 108"]
 
 
-def test_a_chain_of_many_answers_is_stopped_at_its_last_link(site):
+def test_multi_query_differencing_is_blocked_at_final_query(site):
     for start in range(0, 50, 10):
         assert is_exact(site.query_cells("sum(x)", f"n BETWEEN {start} AND {start + 9}"))
     assert site.query_cells("sum(x)", "n <= 51") == ["earlier"]
     assert is_exact(site.query_cells("sum(x)", "n <= 49") + site.query_cells("sum(x)", "n <= 54"))
 
 
-def test_a_missing_value_costs_neither_the_count_nor_the_mean(site):
+def test_single_null_does_not_suppress_count_or_mean(site):
     site.offer(people(x=[None, *range(103)]), TERMS)
     assert site.query_cells(ROWS) + site.query_cells("count(x), sum(x)") == ["104", "103", "5253/103"]
 
 
-def test_the_order_of_the_total_and_a_thin_table_does_not_matter(site):
+def test_total_is_released_after_breakdown_with_small_group(site):
     assert site.query_cells("sum(x)", by="n // 50") == ["397/50", "remainder"]
     assert site.query_cells("sum(x)") == ["829/104"]
 
 
-def test_a_figure_that_fails_in_its_own_span_leaves_no_group_behind(site):
+def test_withheld_statistic_adds_nothing_to_query_history(site):
     site.query_cells("sum(x)", "n < 50")
     site.offer(people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
     site.query_cells("sum(x)", "n < 20")
@@ -94,7 +94,7 @@ def test_a_figure_that_fails_in_its_own_span_leaves_no_group_behind(site):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatch):
+def test_bounds_never_accept_span_that_isolates_few_people(seed, monkeypatch):
     monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLE_ROW_LIMITS", (5, 1_024) if seed % 2 else (9,))
     random, outcomes = np.random.default_rng(seed), set()
     for _ in range(60):
@@ -116,7 +116,7 @@ def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatc
     assert {(True, False), (False, True)} <= outcomes
 
 
-def test_after_a_leave_nobody_else_is_isolated_and_nothing_more_of_that_person(site):
+def test_officer_override_allows_no_further_isolation(site):
     site.query_cells(ROWS)
     assert site.query_cells(ROWS, "n < 103", let_go=True) == site.query_cells(ROWS, "n < 103") == ["103"]
     assert site.query_cells(ROWS, "n < 102") == ["100 to 103"]
@@ -128,14 +128,14 @@ def test_after_a_leave_nobody_else_is_isolated_and_nothing_more_of_that_person(s
     assert not is_exact(site.query_cells(ROWS, "n < 50 OR n = 103"))
 
 
-def test_a_larger_least_group_sets_persons_aside_and_goes_on(site):
+def test_queries_continue_after_minimum_group_size_is_raised(site):
     assert site.query_cells(ROWS) + site.query_cells(ROWS, "n < 98") == ["104", "98"]
     site.offer(people(), replace(TERMS, least_group=10))
     assert site.query_cells(ROWS, "n < 98") + site.query_cells(ROWS, "n < 40") == ["98", "40"]
     assert site.query_cells(ROWS, "n < 46") == ["41 to 49"]
 
 
-def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apart(site, monkeypatch):
+def test_sampled_check_still_blocks_small_differences(site, monkeypatch):
     monkeypatch.setattr(span_cache, "ATOMS_MAX", 300)
     bits = [Column(f"b{bit}", "integer", key=True) for bit in range(10)]
     table = people(
@@ -152,7 +152,7 @@ def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apa
     assert site.query_cells(ROWS, "n < 21") == ["21 to 24"]
 
 
-def test_beyond_the_limits_new_counts_are_ranges_and_known_ones_leave(site, monkeypatch):
+def test_past_limits_new_counts_are_ranges_and_derivable_ones_are_exact(site, monkeypatch):
     monkeypatch.setattr(spans, "NEW_AGGREGATES_MAX", 3)
     monkeypatch.setattr(spans, "SPAN_AGGREGATES_MAX", 4)
     first = site.query_cells(f"{ROWS}, sum(x)", by="n // 21")
@@ -167,7 +167,7 @@ def test_beyond_the_limits_new_counts_are_ranges_and_known_ones_leave(site, monk
 
 
 @pytest.mark.slow
-def test_the_cache_of_spans_changes_no_answer(tmp_path):
+def test_span_cache_does_not_change_results(tmp_path):
     def answers(name, *, forgets):
         with open_site(tmp_path / name) as site:
             for turn in range(12):
@@ -185,7 +185,7 @@ def test_the_cache_of_spans_changes_no_answer(tmp_path):
     assert list(answers("kept", forgets=False)) == list(answers("built", forgets=True))
 
 
-def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_open_the_memory(site):
+def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
     entry = msgspec.msgpack.decode(site.draft_response("SELECT count(*) FROM t").entry, type=HistoryEntry)
     site.memory.save_draft("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
     assert not site.memory.commit_draft("old")
@@ -197,7 +197,7 @@ def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_op
     database.close()
 
 
-def test_the_fifth_edition_gets_only_its_own_causes(site):
+def test_fifth_edition_response_omits_newer_causes(site):
     answer = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
     written, older = msgspec.json.encode(answer), msgspec.json.encode(downgrade_to_fifth_edition(answer))
     for word in (b"remainder", b"rounded", b"one_row_each"):
@@ -205,7 +205,7 @@ def test_the_fifth_edition_gets_only_its_own_causes(site):
         assert word not in older
 
 
-def test_new_rows_wait_for_the_next_cut_and_corrections_do_not(site):
+def test_data_cut_excludes_new_rows_but_applies_corrections(site):
     site.offer(people(), TERMS, cut=DataCut("first", is_new=True))
     first = site.query_cells(f"{ROWS}, sum(x)")
     later = people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
@@ -219,6 +219,6 @@ def test_new_rows_wait_for_the_next_cut_and_corrections_do_not(site):
     assert site.query_cells(ROWS) == ["110"]
 
 
-def test_a_cut_that_the_memory_does_not_know_has_no_rows(site):
+def test_unknown_data_cut_has_no_rows(site):
     site.offer(people(), TERMS, cut=DataCut("unknown"))
     assert (site.table.lacks_cut, site.query_cells(ROWS)) == (True, [])

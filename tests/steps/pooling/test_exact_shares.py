@@ -85,7 +85,7 @@ def exact_share(causes: dict[Any, str]) -> float:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", [300, 3_000])
-def test_a_table_1_of_twenty_columns_is_mostly_exact(tmp_path: Path, patients: int, seed: int) -> None:
+def test_table_one_with_twenty_columns_is_mostly_exact(tmp_path: Path, patients: int, seed: int) -> None:
     causes = fates(tmp_path, seed, patients, [TABLE_ONE])
     assert len(causes) > 80
     assert exact_share(causes) >= 0.9
@@ -93,7 +93,7 @@ def test_a_table_1_of_twenty_columns_is_mostly_exact(tmp_path: Path, patients: i
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", SIZES)
-def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
+def test_table_one_with_small_group_loses_at_most_one_other_group(
     tmp_path: Path, patients: int, seed: int
 ) -> None:
     """All patients less the women and the men would be a few patients."""
@@ -107,7 +107,7 @@ def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", SIZES)
-def test_some_figures_of_random_questions_are_exact(tmp_path: Path, patients: int, seed: int) -> None:
+def test_random_queries_return_some_exact_statistics(tmp_path: Path, patients: int, seed: int) -> None:
     """The share has no goal."""
     chance = random.Random(seed)
     assert (

@@ -55,7 +55,7 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
 
 
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
-def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None:
+def test_pooled_statistics_match_duckdb(tmp_path: Path, seed: int) -> None:
     chance, numbers = random.Random(seed), np.random.default_rng(seed)
     table = generate_visits(seed, 500, 900)
     places = numbers.choice(seed % 3 + 2, 900, p=numbers.dirichlet([2] * (seed % 3 + 2)))
@@ -178,7 +178,7 @@ def ordinary_fates(folder: Path, sites: tuple[int, ...]) -> list[tuple[int, str]
 
 
 @pytest.mark.parametrize("sites", [(9_000, 6_500, 4_500)])
-def test_ordinary_questions_are_mostly_exact_until_a_few_rows_are_added(
+def test_typical_queries_are_mostly_exact_until_rows_are_added(
     tmp_path: Path, sites: tuple[int, ...]
 ) -> None:
     """A few patients have no sex, and one month's rows arrive after the fifteenth question."""

@@ -56,7 +56,7 @@ def roles(folder: Path, name: str, cells: Any) -> str:
         ("weight", [2_000 + 7 * row for row in ROWS], "measure"),
     ],
 )
-def test_values_decide_the_roles(tmp_path: Path, name: str, cells: Any, expected: str) -> None:
+def test_column_roles_are_inferred_from_values(tmp_path: Path, name: str, cells: Any, expected: str) -> None:
     assert roles(tmp_path, name, cells) == expected
 
 
@@ -71,14 +71,14 @@ def test_values_decide_the_roles(tmp_path: Path, name: str, cells: Any, expected
         ("zip ward site region tumor_stage PLZ Station Landkreis", "key"),
     ],
 )
-def test_a_number_with_many_values_is_a_key_only_by_its_name(
+def test_high_cardinality_number_is_key_only_if_name_suggests_it(
     tmp_path: Path, names: str, expected: str
 ) -> None:
     for name in names.split():
         assert roles(tmp_path, name, MANY) == expected, name
 
 
-def test_a_rare_code_is_not_listed_and_the_inviter_is_told(tmp_path: Path) -> None:
+def test_rare_code_prevents_listing_values_and_adds_note(tmp_path: Path) -> None:
     """Eight rows have the code 77, but only four persons."""
     grades = [77 if row < 8 else row % 2 for row in ROWS]
     terms, notes = proposed(tmp_path, {"patient_id": PATIENTS, "grade": grades})
@@ -97,14 +97,14 @@ def test_person_none_keeps_shared_codes_named_num(tmp_path: Path) -> None:
     assert proposed(tmp_path, {"num": [row // 2 for row in ROWS]}, "none")[0].names == ["sex"]
 
 
-def test_a_few_shared_numbers_are_not_taken_for_the_person(tmp_path: Path) -> None:
+def test_low_cardinality_number_is_not_inferred_as_person_id(tmp_path: Path) -> None:
     lesions = {"lesion_number": [row % 5 for row in ROWS]}
     assert proposed(tmp_path, lesions)[0].person is None
     assert proposed(tmp_path, {"id": list(ROWS), **lesions})[0].names == ["id", "sex", "lesion_number"]
 
 
 @pytest.mark.parametrize("name", ["id", "case_no"])
-def test_the_ids_of_a_few_persons_with_many_rows_are_never_listed(tmp_path: Path, name: str) -> None:
+def test_low_cardinality_person_ids_are_never_listed(tmp_path: Path, name: str) -> None:
     ids = {name: [row % 10 for row in ROWS]}
     with pytest.raises(ConfigError, match=f"{name} may identify a person"):
         proposed(tmp_path, ids)

@@ -33,7 +33,7 @@ def result_of(items, *sites, rest="", **options):
     return build_result_table(question, build_site_responses(question, *sites), **options)
 
 
-def test_small_groups_and_missing_sites_make_ranges():
+def test_small_groups_and_missing_sites_produce_ranges():
     items, sites = (
         "count(DISTINCT patient) n, count(*), avg(days), sum(days) / n",
         ({"x": [30, 40, Sum("100", "40")]}, {}, {}),
@@ -60,7 +60,7 @@ def test_small_groups_and_missing_sites_make_ranges():
     )
 
 
-def test_one_sites_sum_is_not_divided_by_the_count_of_two():
+def test_ratio_is_not_computed_from_different_sets_of_sites():
     result = result_of(
         "sum(days) / count(*), coalesce(sum(days), 0)",
         {"x": [Sum("50", "10"), 10]},
@@ -77,7 +77,7 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
     )
 
 
-def test_each_figure_has_its_own_sites_and_takes_no_name_of_the_question():
+def test_each_statistic_gets_sites_column_without_name_collision():
     result = result_of(
         "count(*) n, avg(days) n_sites", {"x": [9, Sum("9", "9")]}, {"x": [9, WithheldCell("values")]}
     )
@@ -85,13 +85,13 @@ def test_each_figure_has_its_own_sites_and_takes_no_name_of_the_question():
     assert (row["n_sites_1"], row["n_sites"], row["n_sites_sites"]) == ("2 of 2", 1.0, "1 of 2")
 
 
-def test_each_cause_has_its_own_note():
+def test_each_cause_has_distinct_note():
     causes = set(get_args(InexactCause)) - {"", "rounded"}
     notes = {result_of("avg(days)", {"x": [WithheldCell(cause)]}).notes[1] for cause in causes}
     assert len(notes) == len(causes)
 
 
-def test_a_share_takes_its_total_from_the_sites():
+def test_percentage_uses_totals_reported_by_sites():
     question = by_ward(
         "round(100.0 * count(*) / sum(count(*)) OVER (), 1) share, sum(count(*)) OVER () total"
     )
@@ -132,7 +132,7 @@ def rounded_bins(ages, ends, cause="rounded"):
     return Bins(tuple(zip((*ends, 4), runs, strict=True)))
 
 
-def test_the_intervals_of_a_histogram_hold_their_true_counts():
+def test_histogram_count_ranges_contain_true_counts():
     dice, question = random.Random(2), by_ward("histogram(age) n")
     for _ in range(15):
         sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
@@ -159,7 +159,7 @@ def test_the_intervals_of_a_histogram_hold_their_true_counts():
 
 
 @pytest.mark.parametrize("cause", ["rounded", "threshold"])
-def test_rounded_bins_get_no_note_and_no_middle_run_looks_exact(cause):
+def test_rounded_bins_are_shown_as_ranges_without_extra_note(cause):
     site = {"x": [rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
     table = build_display_table(
         VISITS, pool_responses(VISITS, build_site_responses(by_ward("median(age)"), site))
@@ -190,12 +190,12 @@ def test_rounded_bins_get_no_note_and_no_middle_run_looks_exact(cause):
         ("n * -1 > -32", 1, True),
     ],
 )
-def test_having_keeps_a_row_that_a_range_leaves_open(having, rows, is_open):
+def test_having_keeps_row_when_range_is_inconclusive(having, rows, is_open):
     result = result_of("count(DISTINCT patient) n", {"x": [30]}, {}, rest=f"HAVING {having}")
     assert (len(result.texts), "HAVING" in " ".join(result.notes)) == (rows, is_open)
 
 
-def test_pooled_bytes_depend_on_no_order_and_no_context():
+def test_pooled_result_ignores_site_order_and_decimal_context():
     given = build_site_responses(
         by_ward("var_samp(bmi)"),
         {"x": [Sum("5e9", "5"), Sum("4.0", "5")]},
@@ -212,7 +212,7 @@ def test_pooled_bytes_depend_on_no_order_and_no_context():
     )
 
 
-def test_the_range_of_a_quantile_holds_it_however_sites_join_bins():
+def test_quantile_bounds_contain_true_value_for_any_bin_merging():
     dice, question = random.Random(1), by_ward("median(age)")
     for _ in range(300):
         sites, ages = [], []
@@ -243,7 +243,7 @@ BINS = Bins(((1, Count("5", "5")), (2, Count("9", "9")), (4, Count("6", "6"))))
 SITE = {"x\x1b": [Count("20", "23", "earlier"), Sum("50", "20"), Sum("76", "20"), BINS]}
 
 
-def test_an_officer_sees_all_of_an_answer():
+def test_officer_view_shows_entire_site_response():
     table = build_display_table(VISITS, pool_responses(VISITS, build_site_responses(by_ward(ITEMS), SITE)))
     assert dict(zip(table.headings, (cell.text for cell in table.rows[0]), strict=True)) == {
         "ward": "x_x001B_",
@@ -280,7 +280,7 @@ def test_an_officer_sees_all_of_an_answer():
         (b'"x', b'"\xff'),
     ],
 )
-def test_an_inconsistent_answer_is_refused(true, false):
+def test_inconsistent_site_response_is_rejected(true, false):
     honest = build_site_responses(by_ward(ITEMS), SITE)["a"]
     data = msgspec.json.encode(honest)
     assert decode_site_response(data) == honest
@@ -288,7 +288,7 @@ def test_an_inconsistent_answer_is_refused(true, false):
         pool_responses(VISITS, {"a": honest, "b": decode_site_response(data.replace(true, false, 1))})
 
 
-def test_files_have_distinct_names_and_no_formulas(tmp_path):
+def test_result_files_have_unique_headers_and_escape_formulas(tmp_path):
     result = result_of("count(*) n, sum(days) n_low, avg(days) AS Sites", {'=1;@"\0': [5, Sum("-5", "5")]})
     write_result(result, tmp_path / "r.csv")
     write_result(result, tmp_path / "r.parquet")
@@ -305,7 +305,7 @@ def test_files_have_distinct_names_and_no_formulas(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_compiler_needs_no_duckdb_and_a_result_no_pandas():
+def test_compiles_without_duckdb_and_builds_result_without_pandas():
     program = f"""
 import sys; sys.path[:0] = {sys.path!r}
 from pooled_query_samples import build_site_responses, compile_visits_query

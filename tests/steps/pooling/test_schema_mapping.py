@@ -39,7 +39,7 @@ def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping
         ("text", pa.array(["007", "NA"]).dictionary_encode(), ["007", "NA"]),
     ],
 )
-def test_values_get_the_type_of_the_terms(kind: ColumnType, cells: Any, expected: list[Any]) -> None:
+def test_values_are_cast_to_declared_type(kind: ColumnType, cells: Any, expected: list[Any]) -> None:
     assert fitted(kind, cells).table.to_pydict() == {"a": expected}
 
 
@@ -55,7 +55,7 @@ def test_values_get_the_type_of_the_terms(kind: ColumnType, cells: Any, expected
         ("date", ["2023-02-29"], "a date that does not exist"),
     ],
 )
-def test_a_misfit_is_explained(kind: ColumnType, cells: Any, words: str) -> None:
+def test_type_mismatch_is_explained_with_fix(kind: ColumnType, cells: Any, words: str) -> None:
     result = fitted(kind, cells)
     assert not result.sources
     assert words in result.errors["a"]
@@ -88,12 +88,12 @@ def pasted(advice: str) -> dict[str, str]:
         ([0, 1, 9, 99], [0, 1, None, None]),
     ],
 )
-def test_the_advice_for_other_codes_works_when_pasted(cells: Any, expected: list[Any]) -> None:
+def test_suggested_code_mapping_works_when_pasted(cells: Any, expected: list[Any]) -> None:
     advice = fitted("integer", cells, ("0", "1")).errors["a"]
     assert fitted("integer", cells, ("0", "1"), **pasted(advice)).table["a"].to_pylist() == expected
 
 
-def test_codes_without_an_evident_order_are_mapped_by_their_meaning() -> None:
+def test_ambiguous_codes_get_placeholder_mapping_suggestions() -> None:
     def advice(cells: Any, **mapping: str) -> str:
         return fitted("integer", cells, ("0", "1"), **mapping).errors["a"]
 
@@ -116,7 +116,7 @@ def test_codes_without_an_evident_order_are_mapped_by_their_meaning() -> None:
         (b"\xd0\xcf\x11\xe0", "an Excel workbook"),
     ],
 )
-def test_a_file_of_another_program_is_refused_as_such(
+def test_unsupported_file_format_is_identified_in_error(
     tmp_path: Path, beginning: bytes, kind: str, encoding: str
 ) -> None:
     (tmp_path / "t").write_bytes(beginning + b"\x81\x8d" * 50)
@@ -128,7 +128,7 @@ def test_a_file_of_another_program_is_refused_as_such(
 @pytest.mark.parametrize(
     "text", ["id;town;x\r\n007;Köln;1,5\r\n008;;\r\n", '"id","town","x"\n"007","Köln",1.5\n"008",NA,NA\n']
 )
-def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding: str) -> None:
+def test_reads_common_csv_dialects_and_encodings(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "t.csv").write_bytes(text.encode(encoding))
     terms = terms_of(person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float")))
     table = convert_to_table_terms(read_offered_file(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
@@ -138,7 +138,7 @@ def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding:
 @pytest.mark.parametrize(
     "data", [b"", b"PAR1", b"a,b\nx,2\ny,3\nTotal,5\n", b"a;b\n1;1.234\n2;5\n", b"a,b\n1,2\n3,4\n5,6,7\n"]
 )
-def test_a_file_without_one_reading_is_refused(tmp_path: Path, data: bytes) -> None:
+def test_ambiguous_or_malformed_file_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "t.csv").write_bytes(data)
     with pytest.raises(ConfigError) as refusal:
         read_offered_file(tmp_path / "t.csv")

@@ -51,7 +51,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield opened
 
 
-def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
+def test_conflicting_counts_get_same_range(site: Site) -> None:
     assert site.query_cells(ROWS) == ["104"]
     assert [site.query_cells(ROWS, f"n < {end}")[0] for end in range(99, 105)] == [
         "99",
@@ -78,33 +78,33 @@ def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, 
     assert site.query_cells(figure, by="ward") == ["30", "21", "7 to 10"]
 
 
-def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
+def test_query_history_enables_fullfsync(site: Site) -> None:
     assert site.memory._fetch_scalar("PRAGMA fullfsync") == 1
 
 
-def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
+def test_known_total_does_not_reveal_count_behind_range(site: Site) -> None:
     site.query_cells(ROWS)
     assert site.query_cells(ROWS, "n > 0 AND sex = 'female'") == ["51"]
     assert site.query_cells(ROWS, by="sex") == site.query_cells(ROWS, by="sex") == ["52 to 55", "50 to 55"]
 
 
 @pytest.mark.slow
-def test_a_range_never_states_one_number(site: Site) -> None:
+def test_range_never_collapses_to_single_value(site: Site) -> None:
     assert site.query_cells(ROWS, "n < 6") + site.query_cells(ROWS, "n < 5") == ["6", "5 to 6"]
 
 
 @pytest.mark.slow
-def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
+def test_many_rows_of_one_person_count_as_small_group(site: Site) -> None:
     site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
     assert site.query_cells(ROWS, "n < 60") + site.query_cells(ROWS) == ["5 to 103", "104"]
 
 
-def test_rows_and_persons_are_figures_of_different_kinds(site: Site) -> None:
+def test_row_and_person_counts_are_checked_separately(site: Site) -> None:
     site.offer(people(id=[n % 102 for n in range(104)]), TERMS)
     assert site.query_cells(f"{ROWS}, {PERSONS}") == ["104", "102"]
 
 
-def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
+def test_distinct_counts_are_compared_as_sets_of_people(site: Site) -> None:
     site.offer(people(103, id=[n // 2 for n in range(103)]), TERMS)
     assert site.draft_response(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
     assert site.query_cells(PERSONS, "sex = 'female'") + site.query_cells(PERSONS, "sex = 'male'") == [
@@ -113,7 +113,7 @@ def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
     ]
 
 
-def test_missing_ids_are_not_persons(site: Site) -> None:
+def test_missing_ids_do_not_count_as_people(site: Site) -> None:
     site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
     assert (site.table.rows, site.table.persons) == (104, 100)
     assert site.query_cells(ROWS, "n < 8") == []
@@ -121,7 +121,7 @@ def test_missing_ids_are_not_persons(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> None:
+def test_small_null_count_is_revealed_for_measure_but_not_key(site: Site) -> None:
     site.offer(people(x=[None, *range(103)], ward=[*range(103), None]), TERMS)
     assert site.query_cells(f"{ROWS}, count(ward), count(x), sum(x)") == [
         "104",
@@ -143,18 +143,20 @@ def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> 
         ([*(100 + n * n % 23 for n in range(20)), 400], 1),
     ],
 )
-def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], withheld: int) -> None:
+def test_sums_and_squares_dominated_by_few_people_are_withheld(
+    site: Site, values: list[Any], withheld: int
+) -> None:
     site.offer(people(len(values), x=values), TERMS)
     assert site.query_cells("var_pop(x)").count("threshold" if None in values else "values") == withheld
 
 
 @pytest.mark.slow
-def test_a_person_dominates_with_all_rows(site: Site) -> None:
+def test_dominance_check_adds_up_all_rows_of_person(site: Site) -> None:
     site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
     assert site.query_cells("sum(x)") == ["values"]
 
 
-def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
+def test_sum_does_not_reveal_count_of_rare_value(site: Site) -> None:
     site.offer(
         people(n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]),
         TERMS,
@@ -170,7 +172,7 @@ def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_bins_show_no_extreme_value(site: Site) -> None:
+def test_bins_do_not_reveal_outliers(site: Site) -> None:
     for extreme in (11, 18):
         site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
         assert site.query_cells("median(x)", let_go=True) == [
@@ -178,7 +180,7 @@ def test_bins_show_no_extreme_value(site: Site) -> None:
         ]
 
 
-def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
+def test_empty_results_are_revealed_only_if_definition_allows_zeros(site: Site) -> None:
     assert site.respond_to_query("SELECT count(*) FROM t WHERE n < 0").no_others is False
     site.offer(people(x=[None] * 104), replace(TERMS, zeros=True))
     assert [site.respond_to_query(f"SELECT count(*) FROM t WHERE n < {end}").no_others for end in (0, 1)] == [
@@ -191,7 +193,7 @@ def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_an_answer_has_bounds(site: Site) -> None:
+def test_site_response_size_is_limited(site: Site) -> None:
     site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
     with pytest.raises(PooledQueryError, match="10,000 groups"):
         site.query_cells(ROWS, by="ward")
@@ -205,7 +207,7 @@ def test_an_answer_has_bounds(site: Site) -> None:
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("terms", [TERMS, NO_PERSON], ids=["persons", "rows"])
 @pytest.mark.parametrize("change", ["order", "added", "aged", "two", "ids", "renamed", "terms", "duplicate"])
-def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, change: str) -> None:
+def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms, change: str) -> None:
     dropped = [] if terms.person else ["id"]
     site.offer(people().drop_columns(dropped), terms)
     site.query_cells("count(*), sum(x)", by="sex")
@@ -232,7 +234,7 @@ def test_rows_are_recognised_in_a_new_version(site: Site, terms: TableTerms, cha
     ]
 
 
-def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site, tmp_path: Path) -> None:
+def test_response_is_independent_of_file_format_and_row_order(site: Site, tmp_path: Path) -> None:
     table, sql = (
         generate_visits(0, 300, 500),
         "SELECT sex, count(*), stddev(bmi), sum(cost) FROM visits GROUP BY ALL",
@@ -246,7 +248,7 @@ def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site
 
 
 @pytest.mark.slow
-def test_withdrawals_corrections_and_mappings_conflict(site: Site) -> None:
+def test_withdrawals_corrections_and_mappings_conflict_with_earlier_results(site: Site) -> None:
     site.offer(people(x=range(104)), TERMS)
     assert site.query_cells("count(*), sum(x)") == ["104", "5356/104"]
     site.offer(people(x=range(104)), TERMS, kept=list(range(1, 104)))
@@ -259,7 +261,9 @@ def test_withdrawals_corrections_and_mappings_conflict(site: Site) -> None:
     assert site.query_cells("sum(x)") == ["5460/104"]
 
 
-def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_returns_ranges_if_history_is_lost_or_full_or_rows_are_unknown(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     figures, coarse = "count(*), sum(x), median(x)", ["100 to 105", "memory", "memory"]
     assert site.query_cells(figures, lost=True, let_go=True) == coarse
     site.query_cells(ROWS)
@@ -271,7 +275,7 @@ def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pyt
     assert site.query_cells(figures) == coarse
 
 
-def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
+def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
     for end in (80, 79, 50, 20):
         draft = site.draft_response(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
         assert not draft.withheld
@@ -294,7 +298,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
     assert not any(word in site.path.read_bytes() for word in (b"female", b"patient"))
 
 
-def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
+def test_corrupt_query_history_is_treated_as_lost(site: Site, tmp_path: Path) -> None:
     site.query_cells(ROWS)
     stored, copy = site.path.read_bytes(), tmp_path / "copy"
     assert ResponseHistory.open(copy, KEY) is None
@@ -306,7 +310,7 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 2])
-def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
+def test_sum_of_flag_column_does_not_reveal_suppressed_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
     assert site.query_cells(ROWS, "n > 0") == ["9"]
     assert site.query_cells("sum(n)", by="sex") == ["values", "values"]

@@ -175,14 +175,14 @@ def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*(pytest.param(seed, marks=FURTHER) for seed in range(8)), 8])
-def test_no_weighted_sum_of_exact_figures_rests_on_few_persons(tmp_path: Path, seed: int) -> None:
+def test_no_weighted_sum_of_exact_statistics_isolates_few_people(tmp_path: Path, seed: int) -> None:
     spans = spans_after(tmp_path / "memory", seed, 200)
     for kind, span in spans.items():
         assert next(span.find_leaks(LEAST), None) is None, kind
     assert sum(span.rank for span in spans.values()) >= 50, "too few figures were exact to show anything"
 
 
-def test_a_count_of_persons_does_not_make_a_changed_total_of_rows_exact(tmp_path: Path) -> None:
+def test_person_count_does_not_make_changed_row_total_exact(tmp_path: Path) -> None:
     """A known patient gets one more row. The total of persons is unchanged, and the total of rows must stay a range."""
     table = generate_visits(0, 60, 121)
     with open_site(tmp_path / "memory") as site:
@@ -194,12 +194,12 @@ def test_a_count_of_persons_does_not_make_a_changed_total_of_rows_exact(tmp_path
 
 
 @pytest.mark.slow
-def test_the_oracle_finds_leaks_if_answers_are_not_compared(tmp_path: Path) -> None:
+def test_oracle_finds_leaks_when_differencing_check_is_overridden(tmp_path: Path) -> None:
     spans = spans_after(tmp_path / "memory", 0, 100, let_go=True)
     assert next(spans["rows"].find_leaks(LEAST))
 
 
-def test_the_oracle_finds_a_planted_sum_on_four_persons() -> None:
+def test_oracle_finds_planted_leak_of_four_people() -> None:
     """Three large figures leave all rows of four persons over, and the rows without an id."""
     chance = random.Random(0)
     entries = [Entry(row // 2, row) for row in range(160)]
@@ -213,7 +213,7 @@ def test_the_oracle_finds_a_planted_sum_on_four_persons() -> None:
     assert not list(span.find_leaks(LEAST - 1))
 
 
-def test_the_oracle_agrees_with_a_trial_of_all_sets_of_persons() -> None:
+def test_oracle_matches_brute_force_search() -> None:
     chance, outcomes = random.Random(0), set[bool]()
     entries = [Entry(None), *(Entry(row % 9, row) for row in range(14))]
     for _ in range(40):

@@ -55,7 +55,7 @@ def thin():
     return {"a": answer(), "b": answer((*PARTS[:3], {("female",): AGE, ("male",): male}, *PARTS[4:]))}
 
 
-def test_the_plan_has_each_column_overall_and_by_the_key():
+def test_plan_describes_each_column_overall_and_by_group():
     plan = compile_visits_query("/* paper */ describe SELECT * FROM visits WHERE died GROUP BY sex;").plan
     assert (plan.describes, plan.groups, len(plan.parts)) == (True, (), 2 * len(VISITS.columns) - 1)
     assert {part.where for part in plan.parts} == {plan.where} == {'"died"'}
@@ -65,7 +65,7 @@ def test_the_plan_has_each_column_overall_and_by_the_key():
     assert format_site_sql(plan, VISITS).count("SELECT") == 1 + len(plan.parts)
 
 
-def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
+def test_paper_layout_marks_partial_statistics_and_tightens_ranges():
     result = build_result_table(QUESTION, thin())
     assert result.headings[:4] == ("characteristic", "all", "all_sites", "female")
     assert [(row[0], *row[3:]) for row in result.texts] == [
@@ -86,7 +86,7 @@ def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
     )
 
 
-def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path):
+def test_parquet_has_row_per_statistic_and_csv_has_paper_layout(tmp_path):
     result = build_result_table(QUESTION, thin())
     figures = {tuple(row.values())[:4]: tuple(row.values())[4:] for row in result.table.to_pylist()}
     assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
@@ -148,7 +148,7 @@ def test_omits_unreported_levels_if_the_table_would_be_too_large():
     assert "too many values" in " ".join(result.notes)
 
 
-def test_without_a_site_no_figure_looks_whole():
+def test_missing_site_makes_every_statistic_inexact():
     result = build_result_table(QUESTION, {"a": answer()}, ["z"])
     assert not any(result.table["exact"].to_pylist())
     assert [row[1] for row in result.texts[::2]] == [
@@ -159,7 +159,7 @@ def test_without_a_site_no_figure_looks_whole():
     ]
 
 
-def test_an_officer_sees_the_same_table_and_all_that_is_behind_it():
+def test_officer_view_shows_table_and_underlying_statistics():
     pooled = pool_responses(VISITS, {"a": answer()})
     paper = build_result_table(QUESTION, {"a": answer()}).texts
     full = [tuple(cell.text for cell in row) for row in build_display_table(VISITS, pooled).rows]
@@ -176,7 +176,7 @@ def test_an_officer_sees_the_same_table_and_all_that_is_behind_it():
 @pytest.mark.parametrize("person", ["patient", None])
 @pytest.mark.parametrize("items", ["*", "ward", "days", "ward, died, date", "days, age, ward"])
 @pytest.mark.parametrize("group", ["", "GROUP BY sex", "GROUP BY days >= 3"])
-def test_each_plan_of_the_compiler_is_read_back(person, items, group):
+def test_every_compiled_plan_can_be_rendered(person, items, group):
     terms = replace(VISITS, person=person)
     question = compile_pooled_query(f"DESCRIBE SELECT {items} FROM visits {group}", [terms])
     empty = {"a": answer([{}] * (1 + len(question.plan.parts)), question)}
@@ -198,7 +198,7 @@ def test_each_plan_of_the_compiler_is_read_back(person, items, group):
         lambda parts: (*parts[:-1], replace(parts[-1], figures=(Aggregate("rows"), Aggregate("persons")))),
     ],
 )
-def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
+def test_plan_with_statistics_not_shown_in_table_is_rejected(change):
     plan = replace(QUESTION.plan, parts=change(QUESTION.plan.parts))
     with pytest.raises(DecodeError, match="not a valid Table 1 plan"):
         build_display_table(
@@ -206,12 +206,12 @@ def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
         )
 
 
-def test_counts_above_their_total_are_refused():
+def test_counts_exceeding_total_are_rejected():
     with pytest.raises(DecodeError, match="more than their total"):
         build_result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
 
 
-def test_the_notes_name_each_data_cut():
+def test_notes_report_each_sites_data_cut():
     assert list(iter_data_cut_notes({"b": 0, "a": 86_400})) == [
         "Data cut: a on 1970-01-02. Rows added later are excluded.",
         "There is no data cut at b, so new rows are included immediately.",
@@ -219,7 +219,7 @@ def test_the_notes_name_each_data_cut():
 
 
 @pytest.mark.slow
-def test_the_figures_of_real_sites_hold_the_truth(tmp_path):
+def test_bounds_from_real_sites_contain_true_values(tmp_path):
     sql = "DESCRIBE SELECT ward, smoker, died, age, bmi FROM visits GROUP BY sex"
     given, tables = {}, [pooling_sites.generate_visits(seed, 150, 220) for seed in range(3)]
     for name, table in zip("abc", tables, strict=True):

@@ -38,7 +38,7 @@ def days(cells: Any, zone: str) -> list[str]:
         ("America/New_York", ["2023-12-31", "2024-06-30", "1960-03-03"]),
     ],
 )
-def test_both_formats_give_the_same_day(
+def test_csv_and_parquet_timestamps_convert_to_same_date(
     tmp_path: Path, written_in: str, zone: str, expected: list[str]
 ) -> None:
     with duckdb.connect() as database:
@@ -49,7 +49,7 @@ def test_both_formats_give_the_same_day(
     assert days(read_offered_file(file)["at"].cast(pa.timestamp("us", written_in)), zone) == expected
 
 
-def test_only_times_with_a_zone_move_and_an_open_end_stays() -> None:
+def test_conversion_skips_naive_timestamps_and_sentinel_dates() -> None:
     texts = {
         "2023-12-31T23:30Z": "2024-01-01",
         "31.12.2023 23:30:00 UTC": "2024-01-01",
@@ -63,7 +63,7 @@ def test_only_times_with_a_zone_move_and_an_open_end_stays() -> None:
     assert days(list(texts), "Europe/Berlin") == list(texts.values())
 
 
-def test_the_instants_of_spark_have_a_zone(tmp_path: Path) -> None:
+def test_spark_timestamps_are_treated_as_time_zone_aware(tmp_path: Path) -> None:
     notes = {
         "org.apache.spark.sql.parquet.row.metadata": json.dumps(
             {"fields": [{"name": "at", "type": "timestamp"}]}
@@ -85,7 +85,9 @@ def visits_by_month() -> Any:
 
 @pytest.mark.parametrize("name", ["visits", "renamed"])
 @pytest.mark.parametrize("first", ["", "UTC"])
-def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, first: str, name: str) -> None:
+def test_counts_become_ranges_after_time_zone_change_moves_rows(
+    tmp_path: Path, first: str, name: str
+) -> None:
     """In Berlin, February and March together have one visit more. An offer of Comity 0.4 has no zone."""
     with open_site(tmp_path / "memory") as site:
         site.offer(visits_by_month(), TERMS, zone=first)
@@ -99,7 +101,7 @@ def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, firs
         assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
 
 
-def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
+def test_time_zone_can_be_corrected_before_first_response(tmp_path: Path) -> None:
     with open_site(tmp_path / "memory") as site:
         site.offer(visits_by_month(), TERMS, zone="UTC")
         site.memory.save_draft(
@@ -110,7 +112,7 @@ def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
         assert not site.memory.commit_draft("waits")
 
 
-def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -> None:
+def test_assumed_encoding_is_reported_and_can_be_overridden(tmp_path: Path) -> None:
     text = "id;town;kg\n" + "".join(f"{n};{('Łódź', 'Kraków')[n % 2]};{60 + n},5\n" for n in range(20))
     (file := tmp_path / "t.csv").write_text(text, "cp1250")
     assert (
@@ -127,7 +129,7 @@ def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("encoding", ["", "utf-8", "ascii"])
-def test_a_letter_of_another_code_page_names_the_option(tmp_path: Path, encoding: str) -> None:
+def test_decoding_error_suggests_encoding_option(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "t.csv").write_text("id,town\n1,Šaštín\n2,Piešťany\n", "cp1250")
     with pytest.raises(ConfigError, match=r"Line \d, column 2.*--encoding"):
         read_offered_file(file, encoding)

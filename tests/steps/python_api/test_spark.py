@@ -46,7 +46,7 @@ def files_in(warehouse):
     return {each.parent.name.partition(".")[0] for each in root.glob(f"{warehouse.schema}.db/*/*.parquet")}
 
 
-def test_a_frame_is_saved_and_loaded_as_a_frame(node, source, tmp_path):
+def test_spark_dataframe_is_saved_and_loaded_natively(node, source, tmp_path):
     spark, folder = source.sparkSession, str(tmp_path / "export")
     asset = comity.Asset(
         "own/pseudonyms",
@@ -68,7 +68,7 @@ def test_a_frame_is_saved_and_loaded_as_a_frame(node, source, tmp_path):
             block.read(asset.name)
 
 
-def test_frames_replace_their_partitions_of_a_table_under_its_view(node, source, warehouse):
+def test_dataframe_replaces_its_partition_and_keeps_view(node, source, warehouse):
     table = warehouse.table("export", partition_column="ward")
     for ward, rows in (("A", "ward = 'A'"), ("B", "ward = 'B'"), ("A", "id = 2")):
         asset = comity.Asset("listed/wards", partition=ward, table=table)
@@ -81,7 +81,7 @@ def test_frames_replace_their_partitions_of_a_table_under_its_view(node, source,
         assert list(map(tuple, block.read(asset.name, DataFrame).collect())) == [(2, "A", 0)]
 
 
-def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
+def test_query_failing_during_write_leaves_table_unchanged(node, warehouse):
     warehouse.run("create table {s}.export as select 1 as id")
     asset = comity.Asset("own/failing", table=warehouse.table("export"))
     with pytest.raises(comity.WriteRefused, match="is unchanged"), open_step(node, outputs=[asset]) as block:
@@ -100,7 +100,7 @@ class Killed(adapter.SparkEngine):
 
 
 @pytest.mark.parametrize("has_switched", [False, True])
-def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, monkeypatch, has_switched):
+def test_next_writer_removes_staging_table_of_killed_writer(warehouse, monkeypatch, has_switched):
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
     warehouse.run("create table {s}.export as select 1 as id")
     killed, engine = Killed(warehouse.connection()), adapter.SparkEngine(warehouse.connection())
@@ -127,7 +127,7 @@ def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, mo
     )
 
 
-def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
+def test_concurrent_writers_are_serialized(warehouse, monkeypatch):
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 6.0)
     warehouse.run("create table {s}.export as select 0 as id")
 
@@ -145,14 +145,14 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
 @pytest.mark.parametrize(
     ("how", "said"), [("partitioned by (ward)", "partitioned Spark table"), ("location '{}'", "external")]
 )
-def test_a_table_that_cannot_be_replaced_in_one_step_is_refused(node, warehouse, tmp_path, how, said):
+def test_table_that_cannot_be_replaced_atomically_is_refused(node, warehouse, tmp_path, how, said):
     warehouse.run("create table {s}.export (id int, ward string) using parquet " + how.format(tmp_path))
     outputs = [comity.Asset("own/refused", table=warehouse.table("export"))]
     with pytest.raises(comity.WriteRefused, match=said), open_step(node, outputs=outputs):
         pytest.fail("the block has begun")
 
 
-def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
+def test_digest_distinguishes_values_and_ignores_session_settings(warehouse):
     session = warehouse.connection().newSession()
     engine, time = adapter.SparkEngine(session), "timestamp_micros(1700000000000001)"
 
@@ -167,7 +167,7 @@ def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
     assert first[0][0] != hashes("'a, b'", 4)[0][0]
 
 
-def test_a_large_table_is_hashed_in_more_tasks_to_the_specified_digest(warehouse, monkeypatch):
+def test_large_table_is_hashed_in_more_tasks_and_matches_spec(warehouse, monkeypatch):
     monkeypatch.setattr(adapter, "TASK_ROWS", 25)
     monkeypatch.setattr(adapter, "_TASKS_MIN", 1)
     # Spark estimates the size without the filter.
@@ -183,7 +183,7 @@ def test_a_large_table_is_hashed_in_more_tasks_to_the_specified_digest(warehouse
     )
 
 
-def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
+def test_reports_package_missing_on_executors(warehouse):
     class Lacking:
         def __reduce__(self):
             return __import__, ("comity.absent",)
@@ -195,7 +195,7 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
             engine.run(f"select {computed.expression} from range(1) comity_rows")
 
 
-def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_table(warehouse):
+def test_catalog_without_rename_error_includes_create_statement(warehouse):
     class Glue(adapter.SparkEngine):
         def run(self, sql):
             if " rename to " in sql:

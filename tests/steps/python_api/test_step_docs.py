@@ -11,7 +11,7 @@ from script_clinic import list_code_blocks, run_documented_clinic
 
 
 @pytest.mark.slow
-def test_the_examples_of_the_page_run_as_printed(capsys, monkeypatch, tmp_path):
+def test_documented_examples_run_as_written(capsys, monkeypatch, tmp_path):
     script, elsewhere, errors, *tasks = list_code_blocks("python")
     monkeypatch.chdir(tmp_path)
     namespace = {}
@@ -28,7 +28,7 @@ def test_the_examples_of_the_page_run_as_printed(capsys, monkeypatch, tmp_path):
         compile(task, "task", "exec")
 
 
-def test_the_condition_for_prefect_needs_no_result_that_an_async_task_would_have_to_await():
+def test_prefect_retry_condition_works_without_awaiting_result():
     namespace = {}
     exec(re.search(r"def is_retryable.*\n.*", list_code_blocks("python")[-1])[0], namespace)  # noqa: S102  the page's own
     errors = [comity.StepRefused(""), comity.ConfigError(""), comity.StepDeferred(""), OSError()]

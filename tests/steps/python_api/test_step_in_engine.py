@@ -25,7 +25,7 @@ def clinic():
 
 
 @pytest.mark.slow
-def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
+def test_partitions_are_written_and_read_independently(clinic):
     node, warehouse, patients = clinic
     table = warehouse.table("wards", partition_column="ward")
     wards = [comity.Asset("out/wards", partition=each, table=table) for each in "AB"]
@@ -44,7 +44,7 @@ def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
             block.read("out/wards")
 
 
-def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
+def test_query_does_not_run_if_block_fails_or_other_output_is_refused(clinic):
     node, warehouse, patients = clinic
     export = comity.Asset("out/export", table=warehouse.table("export"))
     own = comity.Asset("out/own", table=warehouse.table("own"), writes_itself=True)
@@ -63,7 +63,7 @@ def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
         assert ("export",) not in warehouse.run("show tables from {s}")
 
 
-def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path):
+def test_reading_engine_table_through_load_is_refused_with_hint(clinic, tmp_path):
     node, warehouse, _ = clinic
     loaded = comity.Asset(
         "patients", load=lambda: warehouse.connection().sql(f"from {warehouse.schema}.patients").df()
@@ -81,7 +81,7 @@ def write(node, asset, value, **options):
 
 
 @pytest.mark.slow
-def test_an_undeclared_table_is_refused_if_it_is_governed_and_else_gets_a_warning(clinic, caplog):
+def test_undeclared_table_is_refused_if_governed_and_otherwise_warns(clinic, caplog):
     node, warehouse, patients = clinic
     (connection := warehouse.connection()).execute(
         f"use {warehouse.schema}; create table codes as select 1 as n"
@@ -102,7 +102,7 @@ def test_an_undeclared_table_is_refused_if_it_is_governed_and_else_gets_a_warnin
     write(node, export, comity.Query("select id as n from patients"))
 
 
-def test_an_empty_partition_may_be_written_beside_a_full_one(clinic):
+def test_empty_partition_can_be_written_alongside_nonempty_one(clinic):
     node, warehouse, _ = clinic
     table = warehouse.table("both", partition_column="ward")
     wards = [comity.Asset("own/both", partition=key, table=table, writes_itself=True) for key in "AB"]
@@ -115,7 +115,7 @@ HOLDER = "import duckdb, sys; held = duckdb.connect(sys.argv[1]); print(flush=Tr
 
 
 @pytest.mark.slow
-def test_a_locked_file_asks_for_a_retry_and_a_mistake_does_not(clinic, tmp_path):
+def test_locked_database_is_retryable_but_user_error_is_not(clinic, tmp_path):
     node, file, query = clinic[0], tmp_path / "locked.duckdb", comity.Query("select 1 as n")
     asset = comity.Asset("own/locked", table=comity.Table("locked", lambda: duckdb.connect(file)))
 

@@ -45,7 +45,7 @@ def refused_at_once(node, stored, message, **options):
         write_governed_table(node, stored, None, **options)
 
 
-def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatch):
+def test_append_does_not_hash_or_read_old_files(node, table_in, monkeypatch):
     stored, opened = table_in("own/several"), []
     stored.write(build_visits_table())
     write_governed_table(node, stored, build_visits_table(1, 2))
@@ -68,7 +68,7 @@ def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatc
     assert read_governed_ids(node, stored) == [1, 2, 3, 4, 5, 6]
 
 
-def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
+def test_replaced_old_file_is_rechecked(node, table_in):
     stored = table_in("withheld")
     stored.write(build_visits_table(1))
     write_governed_table(
@@ -84,7 +84,7 @@ def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
     refused_at_once(node, stored, r"still contains values in column 'email'|Cannot check the stored table")
 
 
-def test_rows_of_another_writer_get_no_record(node, table_in):
+def test_withheld_values_from_another_writer_prevent_recording(node, table_in):
     stored = table_in("withheld")
     stored.write(build_visits_table())
     with pytest.raises(comity.WriteRefused, match="still contains values in column 'email'"):
@@ -96,7 +96,7 @@ def test_rows_of_another_writer_get_no_record(node, table_in):
         )
 
 
-def test_an_empty_append_mends_a_compaction(node, table_in):
+def test_empty_append_makes_compacted_table_readable(node, table_in):
     stored = table_in("withheld")
     for number in (1, 2):
         write_governed_table(node, stored, build_visits_table(number))
@@ -105,13 +105,13 @@ def test_an_empty_append_mends_a_compaction(node, table_in):
     assert read_governed_ids(node, stored) == [1, 2]
 
 
-def test_a_required_column_is_named_before_the_block(node, table_in):
+def test_non_nullable_withheld_column_is_refused_before_block_runs(node, table_in):
     stored, table = table_in("withheld"), build_visits_table(1)
     stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
     refused_at_once(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
 
 
-def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
+def test_append_requires_same_pseudonym_key_and_filter_list(node, tmp_path):
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/pseudonyms"))
     write_governed_table(node, stored, build_visits_table(1))
     refused_at_once(node, stored, "pseudonyms were created with a different key", purpose="care")
@@ -127,7 +127,7 @@ def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     )
 
 
-def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
+def test_merge_keeps_withheld_column_as_nulls(node, tmp_path):
     def merge(table):
         merging = stored.load().merge(table, "old.id = new.id", source_alias="new", target_alias="old")
         merging.when_matched_update_all().when_not_matched_insert_all().execute()
@@ -148,7 +148,7 @@ def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
     refused_at_once(node, stored, "the merge key", merge_on=["email"])
 
 
-def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
+def test_merge_is_refused_if_flagged_key_has_existing_row(node, tmp_path):
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/flagged"))
     write_governed_table(node, stored, build_visits_table(1, 2))
     assert write_governed_table(node, stored, build_visits_table(3, 4, flagged=4), merge_on=["id"]).rows == 3
@@ -157,7 +157,7 @@ def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
     assert sorted(stored.read_sorted_column("id")) == [1, 2, 3]
 
 
-def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_path):
+def test_partition_overwrite_can_add_column_and_replace_old_rows(node, tmp_path):
     def overwrite(ward, table):
         save = partial(stored.write, mode="overwrite", predicate=f"ward = '{ward}'", schema_mode="merge")
         write_governed_table(
@@ -178,7 +178,7 @@ def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_p
     assert [read_governed_ids(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
 
 
-def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
+def test_deletion_vector_changes_content_digest(node, tmp_path):
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("withheld"))
     deltalake.write_deltalake(
         stored.path, build_visits_table(), configuration={"delta.enableDeletionVectors": "true"}
@@ -200,7 +200,7 @@ def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
     assert len(digests) == 2
 
 
-def test_a_column_without_old_values_has_no_class_to_keep(node, table_in, monkeypatch):
+def test_all_null_column_is_omitted_from_older_columns(node, table_in, monkeypatch):
     stored, said = table_in("own/plain"), []
     stored.write(build_visits_table(1).set_column(1, "email", pa.nulls(1, pa.string())))
     actuate = NodeClient.record_materialization

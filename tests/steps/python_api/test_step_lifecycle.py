@@ -50,7 +50,7 @@ def inside(work, **options):
     return step
 
 
-def test_an_own_asset_with_its_domain_is_read_from_its_store_and_verified():
+def test_domain_qualified_local_asset_is_read_and_verified():
     assert "your own domain" in str(caught(comity.StepRefused, run_source_step, "v2.0/orders"))
     for name in (f"{NORTH}/v2.0/orders", f"{NORTH}/own/orders"):
         run_source_step(name)
@@ -60,7 +60,7 @@ def test_an_own_asset_with_its_domain_is_read_from_its_store_and_verified():
     assert caught(comity.ReadRefused, run_copy_step, name, "own/again").codes == ["content_changed"]
 
 
-def test_a_version_says_what_its_record_says(clinic, caplog):
+def test_step_versions_match_node_records(clinic, caplog):
     step = run_copy_step("patients", "released", revision="abc123")
     shown = clinic.node.version("released")
     assert step.versions == [comity.Version("released", "", shown["actuation"], 3, ("days",), ("name",), 0)]
@@ -73,7 +73,7 @@ def test_a_version_says_what_its_record_says(clinic, caplog):
 # Decisions
 
 
-def test_a_deferred_script_goes_on_after_its_approval(clinic):
+def test_deferred_step_proceeds_after_approval(clinic):
     deferred = caught(comity.StepDeferred, run_copy_step, "patients", "own/approved", wait_max_s=1)
     assert [need.code for need in deferred.needs] == ["approval"]
     assert "officer" in deferred.needs[0].in_words()
@@ -84,7 +84,7 @@ def test_a_deferred_script_goes_on_after_its_approval(clinic):
 
 
 @pytest.mark.parametrize("outputs", [["own/refused"], ["released", "own/refused"]])
-def test_the_block_of_a_refused_step_does_not_run(outputs):
+def test_refused_step_does_not_run_block(outputs):
     refused = caught(comity.StepRefused, inside, lambda _: pytest.fail("the block runs"), outputs=outputs)
     assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
     assert refused.causes[0].rule
@@ -92,7 +92,7 @@ def test_the_block_of_a_refused_step_does_not_run(outputs):
 
 
 @pytest.mark.quick
-def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
+def test_missing_input_and_unavailable_node_raise_specific_errors(tmp_path):
     caught(comity.InputMissing, run_copy_step, "own/never_made", "released")
     caught(comity.InputMissing, run_copy_step, "patients", "released", store="elsewhere")
     caught(comity.NodeUnavailable, run_source_step, "free", home=tmp_path)
@@ -101,7 +101,7 @@ def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
 @pytest.mark.parametrize(
     ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
 )
-def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
+def test_conflict_with_concurrent_run_is_retryable(replaced, kind):
     def work(step):
         run_source_step(replaced, build_patients_table().head(1))
         step.write("own/target", step.read("own/source"))
@@ -113,7 +113,7 @@ def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
 
 
 @pytest.mark.parametrize("mode", ["append", "overwrite"])
-def test_an_error_after_an_append_is_not_retryable(mode):
+def test_error_after_append_is_not_retryable(mode):
     name, rows = f"own/saved_by_{mode}", []
 
     def work(step):
@@ -125,7 +125,7 @@ def test_an_error_after_an_append_is_not_retryable(mode):
     assert (len(rows), error.codes, error.retryable) == (1, ["slot_taken"], mode == "overwrite")
 
 
-def test_runs_that_begin_the_same_step_together_may_be_retried():
+def test_concurrent_runs_of_same_step_succeed_or_are_retryable():
     def attempt(run):
         try:
             inside(
@@ -143,7 +143,7 @@ def test_runs_that_begin_the_same_step_together_may_be_retried():
 
 
 @pytest.mark.quick
-def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
+def test_every_blocking_cause_declares_whether_it_is_retryable():
     stopping = [
         page
         for listed in load_catalog().values()
@@ -162,7 +162,7 @@ def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
 
 @pytest.mark.quick
 @pytest.mark.parametrize("number", [errno.ESTALE, errno.EACCES])
-def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, number):
+def test_disk_outage_is_retryable_but_permission_error_is_not(monkeypatch, number):
     def fail(*_, **__):
         raise OSError(number, os.strerror(number))
 
@@ -175,7 +175,7 @@ def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, num
 
 
 @pytest.mark.quick
-def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
+def test_worker_connects_over_tls_and_is_limited_to_token_scope(clinic, monkeypatch):
     issued = clinic.node.comity("worker", "issue", "scripts", "--asset", "released", "--asset", "patients")
     monkeypatch.delenv("COMITY_HOME")
     for name, value in issued["variables"].items():
@@ -191,7 +191,7 @@ def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
+def test_exception_in_block_keeps_previous_version(clinic, store):
     before = run_source_step("own/kept", store=store).versions[0].record
     held = read_all_files().keys()
 
@@ -207,7 +207,7 @@ def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
         assert step.read("own/kept").equals(build_patients_table())
 
 
-def test_a_killed_block_records_nothing_and_the_next_step_deletes_what_it_staged(clinic):
+def test_killed_step_records_nothing_and_staged_files_are_cleaned_up(clinic):
     before = run_copy_step("patients", "released").versions[0].record
     program = """
 import os, comity
@@ -228,7 +228,7 @@ with comity.step(inputs=["patients"], outputs=["released"]) as step:
 
 
 @pytest.mark.parametrize("second", ["staged", "saved"])
-def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second):
+def test_no_staged_output_is_recorded_if_another_fails_validation(clinic, second):
     before = run_copy_step("patients", "out/first").versions[0].record
     other = {
         "staged": comity.Asset("out/second", subject="absent"),
@@ -245,7 +245,7 @@ def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second)
 
 
 @pytest.mark.quick
-def test_the_error_of_a_block_says_that_a_column_was_withheld():
+def test_exception_in_block_gets_note_about_withheld_column():
     run_copy_step("patients", "released")
     with pytest.raises(KeyError) as raised, comity.step(inputs=["released"], outputs=["out/next"]) as step:
         step.read("released")["name"]
@@ -253,7 +253,7 @@ def test_the_error_of_a_block_says_that_a_column_was_withheld():
 
 
 @pytest.mark.quick
-def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
+def test_last_write_wins_and_unwritten_output_is_skipped(caplog):
     with comity.step(outputs=["own/twice", "own/unwritten"]) as step:
         step.write("own/twice", build_patients_table())
         step.write("own/twice", build_patients_table().head(1))
@@ -268,7 +268,7 @@ def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("use", ["read", "not read", "read, and the refusal is caught"])
-def test_a_tampered_input_gets_into_no_record(use):
+def test_tampered_input_prevents_committing_output(use):
     build_patients_table().head(2).to_parquet("data/patients.parquet")
 
     def work(step):
@@ -283,7 +283,7 @@ def test_a_tampered_input_gets_into_no_record(use):
     assert not Path("data/released.parquet").exists()
 
 
-def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(clinic):
+def test_lineage_references_version_read_when_input_is_rewritten(clinic):
     read = clinic.node.version("patients")["actuation"]
     with comity.step(inputs=["patients"], outputs=["released"]) as step:
         table = step.read("patients")
@@ -296,7 +296,7 @@ def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(cl
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-def test_an_output_can_be_an_input_of_its_own_step(store):
+def test_asset_can_be_both_input_and_output(store):
     run_source_step("own/log", store=store)
     for rows in (6, 12):
         with comity.step(inputs=["own/log"], outputs=["own/log"], store=store) as step:
@@ -306,7 +306,7 @@ def test_an_output_can_be_an_input_of_its_own_step(store):
 
 
 @pytest.mark.quick
-def test_a_step_without_outputs_verifies_what_it_reads():
+def test_read_only_step_verifies_inputs():
     with comity.step(inputs=["patients"]) as step:
         assert step.read("patients").equals(build_patients_table())
         build_patients_table().head(1).to_parquet("data/patients.parquet")
@@ -318,7 +318,7 @@ def test_a_step_without_outputs_verifies_what_it_reads():
 # Orchestrators
 
 
-def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clinic):
+def test_task_can_rerun_with_same_run_id_after_failure_or_success(clinic):
     def task(rows):
         names = {"job": "my dag.v2", "run": "manual__2026-01-01T00:00:00.123+00:00"}
         with comity.step(inputs=["patients"], outputs=["released"], **names) as step:
@@ -336,7 +336,7 @@ def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clini
     assert clinic.node.version("released")["actuation"] == made[-1].record
 
 
-def test_steps_run_in_threads():
+def test_steps_run_concurrently_in_threads():
     def work(number):
         asset = comity.Asset(f"out/t{number}", store="data" if number % 2 else "study.duckdb")
         return run_copy_step("patients", asset).versions[0]
@@ -352,7 +352,7 @@ def open_as(descriptor):
         return ""
 
 
-def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough):
+def test_repeated_steps_do_not_slow_down_or_leak_file_descriptors(thorough):
     took = []
     for _ in range(200 if thorough else 12):
         began = time.thread_time()
@@ -367,7 +367,7 @@ def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough)
 
 
 @pytest.mark.quick
-def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
+def test_ungoverned_asset_is_written_unrestricted_without_record():
     step = run_source_step("free")
     assert (step.outcome, step.intent, step.versions) == ("ungoverned", "", [])
     assert read_all_files("data").keys() >= {"data/free.parquet"}
@@ -375,7 +375,7 @@ def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
 
 
 @pytest.mark.quick
-def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
+def test_ungoverned_output_of_governed_step_is_recorded():
     with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
         step.write("released", step.read("patients"))
         step.write("free", step.read("patients"))
@@ -383,7 +383,7 @@ def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
     assert made == {"released": ("days",), "free": ("name", "days")}
 
 
-def test_an_observed_asset_is_written_whole_and_reported(clinic):
+def test_asset_in_audit_mode_is_written_unrestricted_and_reported(clinic):
     clinic.node.comity("observe", "start", "out/watched")
     assert run_copy_step("patients", "out/watched").outcome == "ungoverned"
     assert pd.read_parquet("data/out/watched.parquet").equals(build_patients_table())
@@ -399,7 +399,7 @@ def test_an_observed_asset_is_written_whole_and_reported(clinic):
 
 
 @pytest.mark.parametrize("named_by", ["variable", "option"])
-def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by):
+def test_preview_does_not_overwrite_production_data(clinic, monkeypatch, named_by):
     clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
     options = {"credential": f"preview/{named_by}"} if named_by == "option" else {}
     if not options:
@@ -415,7 +415,7 @@ def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by)
     assert not saved
 
 
-def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
+def test_dry_run_stores_nothing_and_sample_is_stored_separately(clinic, caplog):
     def way(name):
         issue = ("credential", "issue", "--kind", "automation", "--node-key", "--class", "data-steward")
         issued = clinic.node.comity(*issue, "--subject", f"automation/{name}", "--realm", f"preview/{name}")
@@ -441,7 +441,7 @@ def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
 # Looking back
 
 
-def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
+def test_reports_about_python_step_do_not_assume_dagster(clinic):
     run = str(uuid.uuid4())
     step = run_copy_step("patients", "out/told", job="told", run=run)
     errors = [
@@ -460,7 +460,7 @@ def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     assert "dagster" not in text.replace("In a Dagster project, you can instead", "").lower()
 
 
-def test_openlineage_gets_the_events_of_a_step(clinic):
+def test_step_emits_openlineage_start_and_complete_events(clinic):
     run_copy_step("patients", "out/posted", job="posted")
     events = []
     while len(events) < 2:
@@ -495,7 +495,7 @@ def edit(module):
         file.write("# edited\n")
 
 
-def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
+def test_edited_module_is_refused_until_reloaded(module):
     module.work()
     edit(module)
     with pytest.raises(comity.ConfigError, match="reload the module"):
@@ -504,7 +504,7 @@ def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
 
 
 @pytest.mark.quick
-def test_code_that_is_edited_during_the_block_makes_nothing(module):
+def test_output_is_discarded_if_code_changes_during_block(module):
     assert caught(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
     assert not Path("data/own/edited.parquet").exists()
 
@@ -512,7 +512,7 @@ def test_code_that_is_edited_during_the_block_makes_nothing(module):
 @pytest.mark.quick
 @pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
 @pytest.mark.mostly_slow(3)
-def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
+def test_intent_of_interactive_code_changes_with_its_source(namespace):
     def intent(days):
         cell = f"with comity.step(outputs=['own/approved'], wait_max_s=0.05): days = {days}"
         given = {"comity": comity, **namespace} | ({"In": ["", cell]} if "In" in namespace else {})
@@ -525,7 +525,7 @@ def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
 
 
 @pytest.mark.quick
-def test_wrong_options_say_what_is_wrong():
+def test_invalid_options_raise_descriptive_errors():
     asset, one_file = comity.Asset, {"file": "out.csv"}
     wrong = [
         ("at least one input or output", comity.step),
@@ -558,7 +558,7 @@ def test_wrong_options_say_what_is_wrong():
 
 
 @pytest.mark.parametrize("value", [None, [1]])
-def test_only_tables_are_written(value):
+def test_writing_non_table_value_is_refused(value):
     refused = caught(comity.WriteRefused, inside, lambda step: step.write("released", value))
     assert refused.codes == ["not_a_table"]
     assert "IO manager" not in str(refused)

@@ -55,7 +55,7 @@ def here(project):
     return {"code_root": project}
 
 
-def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project, here):
+def test_outputs_go_to_local_node_directory_regardless_of_location(project, here):
     held, saved = read_all_files(), []
     places = [
         {},
@@ -72,7 +72,7 @@ def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project
     assert NAMES[0].encode() not in (find_local_node_for_code(project).data_dir / "released").read_bytes()
 
 
-def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
+def test_accepts_written_file_and_lazy_frame(here, tmp_path):
     build_patients_table().to_csv(tmp_path / "written.csv", index=False)
     for table in (
         comity.WrittenFile(tmp_path / "written.csv"),
@@ -82,7 +82,7 @@ def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
         assert run_copy_step("own/taken", "own/next", **here).versions[0].rows == 3
 
 
-def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
+def test_input_unknown_to_local_node_is_read_from_location_or_sample(project, here, tmp_path, caplog):
     build_patients_table().to_parquet(tmp_path / "real.parquet")
     assert run_copy_step(
         comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here
@@ -95,7 +95,7 @@ def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, 
     assert run_copy_step("south.example/released", "own/next", **here).versions[0].rows == 1
 
 
-def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, caplog):
+def test_code_review_rules_are_skipped_with_single_warning(project, here, caplog):
     rule = '@id("read") @mode("defer") @reason("unread") @needs("code_review") forbid(principal, action, resource);'
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
     for _ in range(2):
@@ -103,7 +103,7 @@ def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, capl
     assert caplog.text.count("skips rules that require a code review") == 1
 
 
-def test_a_tampered_result_is_not_unpickled(project, here):
+def test_tampered_result_is_not_unpickled(project, here):
     (find_local_node_for_code(project).data_dir / "patients").write_bytes(b"no pickle")
     with pytest.raises(comity.ReadRefused):
         run_copy_step("patients", "released", **here)
@@ -112,7 +112,7 @@ def test_a_tampered_result_is_not_unpickled(project, here):
 @pytest.mark.quick
 @pytest.mark.parametrize("partition", ["", "a"])
 @pytest.mark.mostly_slow(2)
-def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partition):
+def test_script_and_dagster_share_results_and_lineage(project, here, partition):
     parts = {"partitions_def": dg.StaticPartitionsDefinition(["a"])} if partition else {}
     first, second = f"first{partition}", f"second{partition}"
 

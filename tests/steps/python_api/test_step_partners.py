@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 RELEASED = f"{NORTH}/released"
 
 
-def test_a_partner_reads_what_a_script_has_published(tmp_path, monkeypatch):
+def test_partner_reads_asset_published_by_script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with run_study_harness() as here:
         north, institute = create_clinic_and_institute(here, study_rules=NOTHING_PERSONAL)

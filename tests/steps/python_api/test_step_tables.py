@@ -49,7 +49,7 @@ def read(asset, kind=pd.DataFrame):
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_each_kind_of_table_is_read_restricted_and_read_back(place):
+def test_every_table_type_is_restricted_and_round_trips(place):
     asset = placed("released", place)
     for kind in KINDS:
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
@@ -67,7 +67,7 @@ def test_each_kind_of_table_is_read_restricted_and_read_back(place):
 @pytest.mark.parametrize("name", ["released", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 @pytest.mark.mostly_slow(2)
-def test_a_written_file_is_taken_when_it_is_written(place, name):
+def test_written_file_is_captured_at_write_call(place, name):
     asset, scratch = placed(name, place), Path("scratch.parquet")
     with comity.step(outputs=[asset]) as step:
         pd.DataFrame(DAYS).to_parquet(scratch)
@@ -79,7 +79,7 @@ def test_a_written_file_is_taken_when_it_is_written(place, name):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_a_written_file_brings_no_withheld_column_along(place):
+def test_written_file_does_not_leak_withheld_column(place):
     def work():
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
             step.read("patients").to_parquet("patients_again.parquet")
@@ -99,7 +99,7 @@ def test_a_written_file_brings_no_withheld_column_along(place):
 
 @pytest.mark.parametrize("name", ["own/counts", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, name):
+def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
     asset, table = placed(name, place), pd.DataFrame({"days": [5, 6, 7]})
     with comity.step(outputs=[asset]) as step:
         step.write(name, table)
@@ -110,7 +110,7 @@ def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
+def test_pandas_index_and_attrs_do_not_leak_withheld_column(place):
     asset = placed("released", place)
     with (
         pytest.raises(comity.WriteRefused, match="index"),
@@ -127,7 +127,7 @@ def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
     )
 
 
-def test_rows_that_the_permit_leaves_out_are_counted():
+def test_version_reports_withheld_row_count():
     for place in ("files", "saved"):
         (version,) = run_source_step(placed("own/counts", place), pd.DataFrame({"days": [5, 1, 7]})).versions
         assert (version.rows, version.rows_withheld) == (2, 1)
@@ -137,7 +137,7 @@ def test_rows_that_the_permit_leaves_out_are_counted():
 
 
 @pytest.mark.parametrize("place", ["files", "saved"])
-def test_declarations_decide_which_columns_stay(place):
+def test_declarations_determine_which_columns_are_kept(place):
     def kept(**declared):
         with comity.step(inputs=["patients"], outputs=[placed("out/declared", place, **declared)]) as step:
             table = step.read("patients")
@@ -152,7 +152,7 @@ def test_declarations_decide_which_columns_stay(place):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("place", ["files", "saved"])
-def test_a_decision_about_a_subject_is_found(clinic, place):
+def test_why_finds_decision_about_data_subject(clinic, place):
     run_source_step(placed(f"own/triage_{place}", place, subject="name"))
     said = clinic.node.says("why", "--subject", NAMES[0], f"own/triage_{place}")
     assert "about this person in 1" in said
@@ -175,7 +175,7 @@ def in_sql(name, database, mode, spelled=str):
     )
 
 
-def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
+def test_record_for_appending_store_covers_all_rows(warehouse):
     asset = in_sql("out/appended", warehouse, "append")
     assert [run_copy_step("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
     assert len(read(asset)) == 6
@@ -186,7 +186,7 @@ def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("spelled", [str, str.upper])
-def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
+def test_existing_rows_with_withheld_column_prevent_recording(warehouse, spelled):
     asset = in_sql("out/older", warehouse, "append", spelled)
     build_patients_table().to_sql("t", warehouse, index=False)
     with pytest.raises(comity.WriteRefused, match="may have been stored, but was not recorded"):
@@ -195,7 +195,7 @@ def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
         read(asset)
 
 
-def test_names_in_capitals_keep_their_classes(warehouse):
+def test_uppercased_column_names_keep_their_classes(warehouse):
     asset = in_sql("own/capitals", warehouse, "replace", str.upper)
     run_copy_step("patients", asset)
     assert run_copy_step(asset, "released").versions[0].columns == ("DAYS",)
@@ -205,7 +205,7 @@ def test_names_in_capitals_keep_their_classes(warehouse):
 
 
 @pytest.mark.parametrize("columns", [None, ["name", "days"]])
-def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
+def test_existing_rows_keep_column_classes_after_append(warehouse, columns):
     asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
     run_copy_step("patients", asset)
     run_source_step(asset, pd.DataFrame(DAYS))
@@ -215,7 +215,7 @@ def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("mode", ["append", "replace"])
-def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, tmp_path, mode):
+def test_existing_rows_keep_classes_with_dagster_io_manager(warehouse, tmp_path, mode):
     name = f"own/by_{mode}"
     table = in_sql(name, warehouse, mode)
 
@@ -253,7 +253,7 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
 @pytest.mark.parametrize(
     "notes", [{"sources": {"n": ["nmae"]}}, {"sources": {"nn": ["name"]}}, {"classes": {"nn": "identifier"}}]
 )
-def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
+def test_misspelled_column_in_sources_or_classes_raises_error(notes, tmp_path):
     before = read_all_files()
     with (
         pytest.raises(comity.ConfigError, match=r"'nmae'|'nn'"),
@@ -266,7 +266,7 @@ def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
 
 
 @pytest.mark.quick
-def test_an_output_does_not_replace_the_file_of_another_asset():
+def test_output_cannot_overwrite_file_of_another_asset():
     before = read_all_files()
     with pytest.raises(
         comity.ConfigError, match=r"According to its sidecar .*this file contains \S+/patients\."
@@ -275,20 +275,20 @@ def test_an_output_does_not_replace_the_file_of_another_asset():
     assert read_all_files() == before
 
 
-def test_a_written_csv_file_goes_into_a_store_of_parquet():
+def test_written_csv_file_is_converted_for_parquet_store():
     Path("mine.csv").write_text("days\n3\n")
     run_source_step("own/from_csv", comity.WrittenFile("mine.csv"))
     assert pd.read_parquet("data/own/from_csv.parquet").to_dict("list") == {"days": ["3"]}
 
 
 @pytest.mark.quick
-def test_an_exit_from_the_block_says_that_nothing_is_recorded(caplog, tmp_path):
+def test_system_exit_inside_block_logs_warning(caplog, tmp_path):
     with pytest.raises(SystemExit), comity.step(outputs=["own/left"], code_root=tmp_path):
         raise SystemExit(0)
     assert "SystemExit was raised inside the `with` block" in caplog.text
 
 
-def test_a_query_that_load_returns_is_executed_once():
+def test_query_returned_by_load_is_executed_once():
     """Otherwise the block could get other rows than were verified."""
     runs = []
 
@@ -337,7 +337,7 @@ def managers():
         ("study.duckdb", "a"),
     ],
 )
-def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
+def test_script_and_dagster_share_store_and_lineage(clinic, store, partition):
     first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
     run_copy_step(
         comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store
@@ -366,7 +366,7 @@ def fields(value, path=""):
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-def test_the_records_are_those_of_dagster(clinic, store):
+def test_python_step_records_match_dagster_records(clinic, store):
     def recorded():
         version = clinic.node.version("released")
         return fields([version, clinic.node.comity("why", version["intent"])["intents"]])
@@ -379,7 +379,7 @@ def test_the_records_are_those_of_dagster(clinic, store):
     assert {".0.digest", ".0.columns_withheld.0", ".1.0.intent.evidence.0.tier"} <= ours.keys()
 
 
-def test_partitions_are_written_one_by_one_and_read_as_one_table():
+def test_partitions_are_written_separately_and_read_as_one_table():
     parts = [comity.Asset("own/parted", partition=key) for key in ("a", "b")]
     with comity.step(outputs=parts) as step:
         with pytest.raises(comity.ConfigError, match="partition="):
@@ -392,7 +392,7 @@ def test_partitions_are_written_one_by_one_and_read_as_one_table():
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-def test_a_text_column_without_rows_is_stored_as_text(store):
+def test_empty_table_keeps_string_column_type(store):
     empty = comity.Asset("own/empty", store=store)
     run_source_step(empty, build_patients_table()[:0])
     assert read(empty, pa.Table).schema.types == [pa.string(), pa.int64()]

@@ -80,7 +80,7 @@ def old(member: StudyMember, asset: str, *more: str) -> dict[str, tuple]:
 
 
 @pytest.mark.slow
-def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
+def test_copies_are_deleted_automatically_and_originals_need_confirmation(here):
     north, institute = create_clinic_and_institute(here, RULE)
     store = csv_files(exchange="shared", publish=["released"])
     pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
@@ -142,7 +142,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
 
 
 @pytest.mark.slow
-def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(here):
+def test_bucket_cleanup_deletes_old_partitions_but_keeps_reused_objects(here):
     with run_s3_server() as options:
         north, shared = here.member(NORTH), create_bucket(options, "old")
         set_versioning(options, "old")
@@ -170,7 +170,7 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(he
         assert GONE not in b"".join(read_all_object_versions(options, "old"))
 
 
-def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(here):
+def test_pending_release_is_deleted_and_unrecorded_file_is_kept(here):
     north = here.member(NORTH)
     each = '[[releases]]\ndata_class = "internal"\nrecipients = ["*"]\napprovals = ["officer"]\n'
     each += "each_version = true\n"
@@ -193,7 +193,7 @@ def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(here):
     assert Path("north/released.csv").exists()
 
 
-def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(here):
+def test_deletion_is_not_recorded_while_recipient_location_is_missing(here):
     north, _ = create_clinic_and_institute(here, RULE)
     before = {"format": "csv", "exchange": {INSTITUTE: "theirs"}}
     ours = {"home": north.home, "store": comity.Files("north", **before, publish=["released"])}
@@ -208,7 +208,7 @@ def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(her
     assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
 
 
-def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(here, tmp_path, monkeypatch):
+def test_copy_is_deleted_without_record_if_object_versions_may_remain(here, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "fsspec.url_to_fs", lambda *_, **__: (fsspec.filesystem("file", auto_mkdir=True), tmp_path / "gs")
     )
@@ -227,7 +227,7 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(h
     )
 
 
-def test_after_a_restore_only_copies_count_that_were_made(here):
+def test_only_actual_copies_are_counted_after_restore(here):
     north, _ = create_clinic_and_institute(here, RULE)
     kept = csv_files(exchange="shared")
     ours = {"home": north.home, "store": kept}
@@ -265,7 +265,7 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
 
 
 @pytest.mark.slow
-def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
+def test_database_is_rewritten_before_deletion_is_recorded(here):
     north, database = here.member(NORTH), Path("own/tables.duckdb")
     here.create_coalition("study", [north], build_policy_toml({"*/**": "internal"}), RULE)
     ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}

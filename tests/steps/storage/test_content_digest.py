@@ -34,13 +34,13 @@ def digest_of(value: Any) -> str:
     return compute_content_digest(value).digest
 
 
-def test_a_value_has_one_digest_in_every_type_that_a_store_may_return() -> None:
+def test_equal_values_have_same_digest_across_types() -> None:
     digests = [{digest_of(pa.table({"n": each})) for each in forms} for forms in SAME]
     assert [len(each) for each in digests] == [1] * len(SAME)
     assert len(set().union(*digests)) == len(SAME)
 
 
-def test_rows_and_columns_may_come_in_any_order_and_a_changed_cell_is_found() -> None:
+def test_digest_ignores_row_and_column_order_but_detects_changed_cell() -> None:
     chance = random.Random(7)
     types = pa.schema({"n": pa.int64(), "s": pa.string(), "d": pa.decimal128(30, 2)})
     for rows in (1, 2, 30):
@@ -80,7 +80,7 @@ class Model:
         self.trained = dt.date(2026, 1, 1)
 
 
-def test_other_values_are_hashed_by_their_structure() -> None:
+def test_non_table_values_are_hashed_by_structure() -> None:
     model = Model(2.0)
     assert digest_of(model) == digest_of(pickle.loads(pickle.dumps(model))) != digest_of(Model(3.0))  # noqa: S301
     assert digest_of({"a": 1, "b": [1.5, None]}) == digest_of({"b": (1.5, None), "a": 1.0})

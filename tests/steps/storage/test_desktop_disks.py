@@ -91,7 +91,7 @@ def test_exchanges_keep_the_names_that_older_partners_expect():
 
 
 @pytest.mark.slow
-def test_an_asset_or_a_copy_does_not_overwrite_its_alias(tmp_path, monkeypatch):
+def test_asset_or_copy_cannot_overwrite_name_differing_only_in_case(tmp_path, monkeypatch):
     ignore_case(monkeypatch, tmp_path)
     with run_script_clinic() as clinic:
         options = {"home": clinic.node.home, "store": tmp_path, "purpose": "study"}
@@ -122,14 +122,14 @@ def test_an_asset_or_a_copy_does_not_overwrite_its_alias(tmp_path, monkeypatch):
         ("other", DS_STORE, False),
     ],
 )
-def test_only_files_of_file_managers_are_left_out_of_a_digest(tmp_path, name, content, is_ignored):
+def test_digest_ignores_only_file_manager_metadata(tmp_path, name, content, is_ignored):
     (tmp_path / "rows.csv").write_text("n\n1\n")
     before = measure_path(tmp_path)
     (tmp_path / name).write_bytes(content)
     assert (measure_path(tmp_path) == before) == is_ignored
 
 
-def test_a_digest_that_includes_ds_store_is_still_admitted(tmp_path):
+def test_recorded_digest_including_ds_store_is_still_accepted(tmp_path):
     files = {".DS_Store": DS_STORE, "rows.csv": b"n\n1\n"}
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)

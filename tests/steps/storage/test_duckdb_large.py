@@ -66,7 +66,7 @@ def make(own: StudyDatabase, value: Any) -> Any:
 
 
 @pytest.mark.parametrize("rows", [1, 5_000, ROWS])
-def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
+def test_large_digest_matches_independent_implementation_of_spec(rows: int) -> None:
     with LargeTableHasher(TABLE.schema) as digest:
         assert (
             sum(map(len, digest.hash_batches(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
@@ -84,7 +84,7 @@ def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
     assert (said.digest, said.size) == (hashlib.sha256(form).hexdigest(), sum(map(len, groups)))
 
 
-def test_a_large_table_comes_back_as_it_was(own: StudyDatabase) -> None:
+def test_large_table_round_trips(own: StudyDatabase) -> None:
     found = make(own, TABLE.to_reader(3_000))
     assert (found.rows, found.media_type) == (ROWS, "application/vnd.comity.table.v2")
     kept = own.create_storage().load_current_table(RELEASED)
@@ -101,7 +101,7 @@ def test_a_large_table_comes_back_as_it_was(own: StudyDatabase) -> None:
     assert (again.digest, again.table.schema.field("ward").type) == (kept.digest, pa.string())
 
 
-def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(
+def test_every_reader_type_reads_large_table_without_locking_database(
     node: FakeNode, own: StudyDatabase
 ) -> None:
     @dg.asset
@@ -132,7 +132,7 @@ def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(
     assert counted == [[(ROWS // 2, 0)], [(ROWS // 2, 0)], [(ROWS, 0)]]
 
 
-def test_a_large_table_that_was_changed_is_refused(node: FakeNode, own: StudyDatabase) -> None:
+def test_tampered_large_table_is_refused(node: FakeNode, own: StudyDatabase) -> None:
     assert materialize(node, define_returning_asset(TABLE), resources=own.build_resources()).success
     ((name,),) = own.query("SELECT name FROM comity.versions")
     assert len(read_released_asset(node, own)) == ROWS
@@ -142,7 +142,7 @@ def test_a_large_table_that_was_changed_is_refused(node: FakeNode, own: StudyDat
     assert caught.value.codes == ["digest_differs"]
 
 
-def test_rows_that_cannot_be_had_leave_the_version_before(own: StudyDatabase) -> None:
+def test_failing_batch_reader_keeps_previous_version(own: StudyDatabase) -> None:
     make(own, TABLE)
 
     def rows() -> Iterator[Any]:
@@ -156,7 +156,7 @@ def test_rows_that_cannot_be_had_leave_the_version_before(own: StudyDatabase) ->
     assert own.count_version_tables() == 1
 
 
-def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: StudyDatabase) -> None:
+def test_large_written_table_is_checked_against_permit(own: StudyDatabase) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
     storage, written = own.create_storage(), WrittenTable(own.scratch, "t")

@@ -69,9 +69,7 @@ def failed_read(node: FakeNode, own: StudyDatabase) -> ReadFailedError:
 # Versions
 
 
-def test_what_was_staged_long_ago_and_never_recorded_is_taken_away(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_stale_unrecorded_staged_table_is_removed(node: FakeNode, own: StudyDatabase) -> None:
     storage = own.create_storage()
     storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
     own.execute("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
@@ -101,7 +99,7 @@ def copy_of(own: StudyDatabase, folder: Path) -> StudyDatabase:
     return copy
 
 
-def test_a_step_refuses_a_changed_table_and_ignores_its_view(
+def test_read_refuses_tampered_table_and_ignores_tampered_view(
     node: FakeNode, own: StudyDatabase, tmp_path: Path
 ) -> None:
     materialize_versions(node, own, 1)
@@ -116,7 +114,7 @@ def test_a_step_refuses_a_changed_table_and_ignores_its_view(
     assert read_released_asset(node, copy)["n"].tolist() == [1] * 3
 
 
-def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: StudyDatabase) -> None:
+def test_swapped_version_numbers_are_refused(node: FakeNode, own: StudyDatabase) -> None:
     materialize_versions(node, own, 1, 2)
     own.execute("UPDATE comity.versions SET number = 3 - number")
     assert [value for (value,) in own.query("SELECT DISTINCT n FROM released")] == [2]
@@ -139,7 +137,7 @@ TAMPERED_LISTS = [
 ]
 
 
-def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
+def test_tampered_versions_table_fails_read_without_traceback(
     node: FakeNode, own: StudyDatabase, tmp_path: Path
 ) -> None:
     materialize_versions(node, own, 1)
@@ -149,9 +147,7 @@ def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
         assert "Traceback" not in str(failed_read(node, copy)), sql
 
 
-def test_code_that_was_planted_in_a_database_reaches_no_other_file(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_malicious_view_cannot_read_other_files(node: FakeNode, own: StudyDatabase) -> None:
     materialize_versions(node, own, 1)
     secret = own.path.with_name("secret.csv")
     secret.write_text("n\n2718281828\n")
@@ -161,7 +157,7 @@ def test_code_that_was_planted_in_a_database_reaches_no_other_file(
     assert "2718281828" not in str(failed_read(node, own))
 
 
-def test_a_file_that_is_no_database_is_named(node: FakeNode, own: StudyDatabase) -> None:
+def test_non_database_file_is_reported_and_left_unmodified(node: FakeNode, own: StudyDatabase) -> None:
     own.path.parent.mkdir()
     own.path.write_bytes(b"no database" * 500)
     text, _ = get_step_failure(
@@ -174,7 +170,7 @@ def test_a_file_that_is_no_database_is_named(node: FakeNode, own: StudyDatabase)
 # Several at a time
 
 
-def test_two_slots_are_written_at_the_same_time(own: StudyDatabase) -> None:
+def test_different_assets_can_be_written_concurrently(own: StudyDatabase) -> None:
     storage = own.create_storage()
     slots = [AssetPartition((f"asset_{number}",)) for number in range(8)]
 
@@ -191,9 +187,7 @@ def test_two_slots_are_written_at_the_same_time(own: StudyDatabase) -> None:
 HOLDER = "import duckdb, sys; c = duckdb.connect(sys.argv[1]); print('open', flush=True); sys.stdin.read()"
 
 
-def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
-    node: FakeNode, own: StudyDatabase
-) -> None:
+def test_waits_for_locked_database_and_reports_pid_on_timeout(node: FakeNode, own: StudyDatabase) -> None:
     materialize_versions(node, own, 1)
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(own.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -233,7 +227,7 @@ print(sorted(seen))
 """
 
 
-def test_a_database_that_a_function_has_left_open_is_named(own: StudyDatabase) -> None:
+def test_reports_database_left_open_in_same_process(own: StudyDatabase) -> None:
     """Locks of files do not keep two engines of one process apart."""
     with open_duckdb(own.path, writes=True):
         pass
@@ -247,7 +241,7 @@ def test_a_database_that_a_function_has_left_open_is_named(own: StudyDatabase) -
 @pytest.mark.skipif(
     duckdb.__version__ < "1.4.1", reason="an older DuckDB starts an engine for each connection"
 )
-def test_one_engine_serves_all_connections_to_small_tables(
+def test_duckdb_instance_is_reused_until_large_table_is_read(
     own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, connect = list[object](), duckdb.connect
@@ -265,7 +259,7 @@ def test_one_engine_serves_all_connections_to_small_tables(
         assert len(started) == 2
 
 
-def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: StudyDatabase) -> None:
+def test_concurrent_reader_sees_only_complete_versions(node: FakeNode, own: StudyDatabase) -> None:
     materialize_versions(node, own, 0)
     with subprocess.Popen(
         [sys.executable, "-c", READER, str(own.path), "6"], stdout=subprocess.PIPE, text=True
@@ -290,7 +284,7 @@ def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: S
         ("main", "x"),
     ],
 )
-def test_whatever_an_asset_is_called_is_quoted(own: StudyDatabase, path: tuple[str, ...]) -> None:
+def test_asset_names_are_quoted_in_sql(own: StudyDatabase, path: tuple[str, ...]) -> None:
     storage, slot = own.create_storage(), AssetPartition(path, "it's; --")
     for _ in range(2):
         storage.require_valid_names(slot)
@@ -316,12 +310,12 @@ def test_whatever_an_asset_is_called_is_quoted(own: StudyDatabase, path: tuple[s
         ("",),
     ],
 )
-def test_names_that_are_not_for_assets_are_refused(own: StudyDatabase, path: tuple[str, ...]) -> None:
+def test_reserved_asset_names_are_rejected(own: StudyDatabase, path: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
         own.create_storage().require_valid_names(AssetPartition(path))
 
 
-def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: StudyDatabase) -> None:
+def test_names_differing_only_in_case_are_rejected(node: FakeNode, own: StudyDatabase) -> None:
     materialize_versions(node, own, 1)
     with pytest.raises(ConfigError, match="DuckDB treats their names as identical"):
         own.create_storage().require_valid_names(AssetPartition(("Released",)))
@@ -331,7 +325,7 @@ def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode,
     assert own.count_version_tables() == 1
 
 
-def test_a_partition_that_cannot_be_shown_is_refused(own: StudyDatabase) -> None:
+def test_partition_key_with_nul_character_is_rejected(own: StudyDatabase) -> None:
     with pytest.raises(ConfigError, match="cannot be used in a view"):
         own.create_storage().require_valid_names(AssetPartition(("released",), "a\x00b"))
 
@@ -346,7 +340,7 @@ def test_a_partition_that_cannot_be_shown_is_refused(own: StudyDatabase) -> None
         ("main.duckdb", ("main_db", "released")),
     ],
 )
-def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anything_is_made(
+def test_database_name_conflicting_with_schema_is_rejected_early(
     tmp_path: Path, file: str, path: tuple[str, ...]
 ) -> None:
     storage = DuckDBStorage(tmp_path / file)
@@ -360,14 +354,14 @@ def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anythin
     "file",
     ["a.duckdb", "a.b.duckdb", "x", "Main.db", "temp.duckdb", "SYSTEM", ".hidden.db", "..duckdb", "a b"],
 )
-def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) -> None:
+def test_catalog_name_matches_duckdb(tmp_path: Path, file: str) -> None:
     with duckdb.connect(str(tmp_path / file)) as connection:
         assert connection.execute("SELECT current_database()").fetchall() == [
             (get_catalog_name(tmp_path / file),)
         ]
 
 
-def test_names_that_are_staged_are_told_apart_too(own: StudyDatabase) -> None:
+def test_case_conflict_check_includes_recently_staged_names(own: StudyDatabase) -> None:
     storage = own.create_storage()
     staged = storage.stage(AssetPartition(("Released",)), storage.prepare(EVERY_TYPE))
     with pytest.raises(ConfigError, match="treats their names as identical"):
@@ -383,7 +377,7 @@ def test_names_that_are_staged_are_told_apart_too(own: StudyDatabase) -> None:
 
 
 @pytest.mark.parametrize("versions", [0, 1])
-def test_a_table_in_the_place_of_the_view_stops_the_write(
+def test_user_table_with_same_name_as_view_blocks_write(
     node: FakeNode, own: StudyDatabase, versions: int
 ) -> None:
     own.path.parent.mkdir()
@@ -395,9 +389,7 @@ def test_a_table_in_the_place_of_the_view_stops_the_write(
     assert own.query("SELECT * FROM released") == [(7,)]
 
 
-def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_from_that(
-    own: StudyDatabase,
-) -> None:
+def test_user_table_created_after_staging_does_not_block_commit(own: StudyDatabase) -> None:
     storage = own.create_storage()
     staged = storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
     own.execute("CREATE TABLE released AS SELECT 7 AS mine")
@@ -408,7 +400,7 @@ def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_fro
     assert own.query("SELECT * FROM released") == [(7,)]
 
 
-def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(own: StudyDatabase) -> None:
+def test_dropped_partition_table_does_not_affect_other_partitions(own: StudyDatabase) -> None:
     storage, slots = own.create_storage(), {name: AssetPartition(("released",), name) for name in "abc"}
 
     def make(name: str) -> str:
@@ -427,9 +419,7 @@ def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(ow
 
 
 @pytest.mark.parametrize("sql", ["DROP TABLE {}", "ALTER TABLE {} ADD COLUMN l INT[]", "UPDATE {} SET n = 7"])
-def test_a_changed_or_unreadable_version_is_not_put_back(
-    node: FakeNode, own: StudyDatabase, sql: str
-) -> None:
+def test_tampered_or_unreadable_version_is_not_restored(node: FakeNode, own: StudyDatabase, sql: str) -> None:
     digests = materialize_versions(node, own, 1, 2)
     ((old,),) = own.query(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
     own.execute(sql.format(f"comity_versions.{old}"))
@@ -469,7 +459,7 @@ storage.stage(AssetPartition(("released",)), storage.prepare(pa.table({"name": [
 """
 
 
-def test_what_a_killed_writer_leaves_is_its_owners_alone(own: StudyDatabase) -> None:
+def test_wal_left_by_killed_writer_has_owner_only_permissions(own: StudyDatabase) -> None:
     log = own.path.with_name("study.duckdb.wal")
     for _ in range(2):
         ended = subprocess.run([sys.executable, "-c", KILLED, str(own.path)], check=False)
@@ -490,7 +480,7 @@ def test_what_a_killed_writer_leaves_is_its_owners_alone(own: StudyDatabase) -> 
             assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [mode, mode]
 
 
-def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: StudyDatabase) -> None:
+def test_new_database_format_is_readable_by_oldest_supported_duckdb(own: StudyDatabase) -> None:
     with open_duckdb(own.path, writes=True):
         pass
     header = own.path.read_bytes()[:20]
@@ -498,7 +488,7 @@ def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: StudyD
     assert (header[8:12], int.from_bytes(header[12:], "little")) == (b"DUCK", 66)
 
 
-def test_a_full_disk_is_called_one(own: StudyDatabase) -> None:
+def test_full_disk_error_is_not_masked_by_cleanup(own: StudyDatabase) -> None:
     class Full:
         """A connection whose disk is full: after the first error it refuses all but the end of its transaction."""
 
@@ -534,7 +524,7 @@ LOST = r"'v' has type .* without losing information\. Cast it to"
         "[1::UHUGEINT]",
     ],
 )
-def test_types_of_which_a_part_would_be_lost_are_refused(own: StudyDatabase, value: str) -> None:
+def test_types_with_lossy_conversion_are_refused(own: StudyDatabase, value: str) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT {value} AS v")
         connection.execute(

@@ -127,7 +127,7 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
 
 
 @pytest.mark.slow
-def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one(
+def test_interrupted_upload_leaves_old_or_new_version(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     line = Line(monkeypatch)
@@ -139,16 +139,14 @@ def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one
 
 
 @pytest.mark.slow
-def test_an_upload_in_pieces_is_whole_or_is_not_there(
-    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_multipart_upload_is_atomic(store: BucketExchange, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
     line = Line(monkeypatch)
     cut_at_each_call(store, line, [bytes([number]) * 6_000_000 for number in (1, 2, 3)], 1)
     assert {"create_multipart_upload", "upload_part", "complete_multipart_upload"} <= set(line.methods)
 
 
-def test_a_folder_has_a_sidecar_for_its_bytes_wherever_a_writer_ends(
+def test_interrupted_directory_write_leaves_matching_sidecar(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared, whole = FolderExchange(tmp_path), AssetFolder.write
@@ -176,7 +174,7 @@ def test_a_folder_has_a_sidecar_for_its_bytes_wherever_a_writer_ends(
 
 
 @pytest.mark.slow
-def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
+def test_reader_gets_new_version_if_old_one_is_deleted_mid_read(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(store, 1)
@@ -196,7 +194,7 @@ def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
 
 
 @pytest.mark.slow
-def test_each_folder_is_listed_once_whatever_partners_put_there(
+def test_listing_ignores_odd_keys_and_duplicate_directories(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = [
@@ -219,7 +217,9 @@ def test_each_folder_is_listed_once_whatever_partners_put_there(
     assert sorted(store.iter_copy_names()) == names
 
 
-def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_denied_is_not_treated_as_missing_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without the right to list, a store refuses to say that an object does not exist. Azure's error is no OSError."""
 
     def refuses(*_: Any, **__: Any) -> Any:
@@ -241,7 +241,7 @@ def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.
         list(store.iter_copy_names())
 
 
-def test_a_folder_that_cannot_be_listed_is_not_empty(
+def test_unlistable_directory_is_not_treated_as_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     shared = FolderExchange(tmp_path / "shared")
@@ -268,7 +268,7 @@ def test_a_folder_that_cannot_be_listed_is_not_empty(
 
 
 @pytest.mark.slow
-def test_large_tables_travel_in_pieces_and_within_the_limit(
+def test_large_table_is_transferred_in_parts_within_size_limit(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
@@ -284,7 +284,7 @@ def test_large_tables_travel_in_pieces_and_within_the_limit(
 
 
 @pytest.mark.slow
-def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
+def test_transfer_keeps_only_one_copy_in_memory(tmp_path: Path) -> None:
     """The file system of this machine keeps nothing in this process, as a server in it would."""
     store, data = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), bytes(64 * 1_048_576)
     vouched = build_sidecar(1, data)
@@ -301,7 +301,7 @@ def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
+def test_error_messages_do_not_contain_secret_key(server: dict[str, Any]) -> None:
     missing = BucketExchange("s3://there-is-none/study", server)
     with pytest.raises(FileError, match="there-is-none/study, because the bucket does not exist"):
         list(missing.iter_copy_names())
@@ -320,7 +320,9 @@ def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
             write(BucketExchange("s3://b/c", {**server, "endpoint_url": address}), 1)
 
 
-def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_exchange_locations_and_options_are_resolved_and_validated(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("PASSWORD_OF_SOUTH", SECRET)
     south, board = "s3://for-south/study", "board.example"
     options = {"anon": False, f"{south}/": {"secret": {"env": "PASSWORD_OF_SOUTH"}}}
@@ -364,7 +366,7 @@ def answering(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> None:
 
 
 @pytest.mark.slow
-def test_object_versions_and_unfinished_uploads_go_with_their_copy(store, server, monkeypatch):
+def test_delete_removes_object_versions_and_unfinished_uploads(store, server, monkeypatch):
     name = store.address.split("/")[2]
     set_versioning(server, name)
     for number in (1, 1, 2, 3):
@@ -388,7 +390,7 @@ def test_object_versions_and_unfinished_uploads_go_with_their_copy(store, server
     ]
 
 
-def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monkeypatch):
+def test_delete_fails_if_object_versions_may_remain(store, server, monkeypatch):
     denied = PermissionError("Access Denied")
     write(store, 1)
     with monkeypatch.context() as patched:
@@ -416,7 +418,7 @@ def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monke
     ("name", "status", "is_signed"),
     [("plain", 501, True), ("plain", 405, True), ("plain", 403, False), ("fast--euw1-az1--x-s3", 400, True)],
 )
-def test_a_store_without_versions_confirms_a_deletion(name, status, is_signed):
+def test_delete_succeeds_if_store_does_not_support_versioning(name, status, is_signed):
     def refusal(query):
         if query.keys() & {"versions", "versioning"}:
             return status
@@ -456,7 +458,7 @@ def refused_with(status: int, code: str) -> Exception:
         (boto.SSLError(endpoint_url="", error="[SSL: CERTIFICATE_VERIFY_FAILED]"), False),
     ],
 )
-def test_only_an_outage_is_retryable(error, retryable, tmp_path, monkeypatch):
+def test_only_outages_are_retryable(error, retryable, tmp_path, monkeypatch):
     def fails(*_: Any) -> None:
         raise error
 

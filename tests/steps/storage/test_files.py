@@ -34,19 +34,19 @@ SHORT_KEYS = st.text(min_size=1, max_size=18)
 @pytest.mark.parametrize(
     "key", [["..", "up"], ["a/b"], ["a\\b"], [".hidden"], ["line\nbreak"], [""], ["a", ".."], ["nul\0"]]
 )
-def test_a_key_that_is_no_plain_name_is_refused(key: list[str]) -> None:
+def test_asset_key_that_is_unsafe_as_file_name_is_rejected(key: list[str]) -> None:
     with pytest.raises(ConfigError, match="cannot be used as a file name"):
         PLACE.resolve_path(key, "", "csv")
 
 
-def test_a_name_that_is_too_long_with_its_sidecar_is_refused() -> None:
+def test_name_too_long_for_sidecar_suffix_is_rejected() -> None:
     longest = 255 - len(".csv.comity")
     assert len(get_sidecar_path(PLACE.resolve_path(["a" * longest], "", "csv")).name) == 255
     with pytest.raises(ConfigError, match="too long"):
         PLACE.resolve_path(["a" * (longest + 1)], "", "csv")
 
 
-def test_partitions_lie_where_earlier_releases_have_put_them() -> None:
+def test_partition_paths_are_backward_compatible() -> None:
     assert (
         PLACE.resolve_path(["visits"], "Москва/1", "csv").name
         == "partition=%D0%9C%D0%BE%D1%81%D0%BA%D0%B2%D0%B0%2F1.csv"
@@ -57,14 +57,14 @@ def test_partitions_lie_where_earlier_releases_have_put_them() -> None:
 
 @pytest.mark.slow
 @given(st.text(min_size=40, max_size=255))
-def test_law_partitions_in_every_script_have_a_file_and_are_found_by_it(partition: str) -> None:
+def test_long_unicode_partition_keys_round_trip_through_paths(partition: str) -> None:
     path = PLACE.resolve_path(["visits"], partition, "parquet")
     assert max(len(os.fsencode(part)) for part in get_sidecar_path(path).parts) <= 255
     assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), partition)
 
 
 @pytest.mark.parametrize("partition", ["東" * 85, "a" * 226], ids=["three bytes a letter", "one byte"])
-def test_a_partition_with_a_long_name_has_versions(tmp_path: Path, partition: str) -> None:
+def test_partition_with_long_key_keeps_versions(tmp_path: Path, partition: str) -> None:
     place = AssetFolder(tmp_path, shared=False, versions=2)
     path = place.resolve_path(["visits"], partition, "csv")
     for number in (1, 2):
@@ -74,7 +74,7 @@ def test_a_partition_with_a_long_name_has_versions(tmp_path: Path, partition: st
     assert path.read_bytes() == b"\1"
 
 
-def test_a_folder_in_which_nobody_may_write_is_named_before_the_work(
+def test_unwritable_directory_is_reported_before_writing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require_writable_path(tmp_path / "new" / "a.csv")
@@ -99,7 +99,7 @@ def put(place: AssetFolder, path: Path, number: int) -> None:
 
 
 @pytest.mark.parametrize("group", [None, False, True])
-def test_a_new_version_keeps_the_rights_that_somebody_gave(tmp_path: Path, *, group: bool | None) -> None:
+def test_new_version_preserves_file_permissions(tmp_path: Path, *, group: bool | None) -> None:
     place = AssetFolder(tmp_path, shared=False, versions=1, group=group)
     path = tmp_path / "a.csv"
     put(place, path, 1)
@@ -126,7 +126,7 @@ def test_a_new_version_keeps_the_rights_that_somebody_gave(tmp_path: Path, *, gr
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can replace the file of a stranger there")
-def test_a_file_that_a_stranger_laid_into_a_common_folder_gives_no_rights(tmp_path: Path) -> None:
+def test_permissions_are_not_inherited_from_file_planted_by_other_user(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
     path = tmp_path / "a.csv"
     path.touch(0o666)
@@ -136,7 +136,7 @@ def test_a_file_that_a_stranger_laid_into_a_common_folder_gives_no_rights(tmp_pa
 
 
 @pytest.mark.parametrize(("group", "umask", "mode"), [(False, 0o002, 0o600), (True, 0o077, 0o640)])
-def test_a_new_file_has_the_rights_of_its_folder_and_the_umask(
+def test_new_file_mode_follows_group_setting_and_inherits_setgid_group(
     tmp_path: Path, umask: int, mode: int, *, group: bool
 ) -> None:
     place = AssetFolder(tmp_path, shared=False, group=group)
@@ -156,7 +156,7 @@ def test_a_new_file_has_the_rights_of_its_folder_and_the_umask(
     assert [each[2] for each in made[1:]] == [tmp_path.stat().st_gid] * 2
 
 
-def test_new_files_are_private_unless_somebody_wants_otherwise(tmp_path: Path) -> None:
+def test_new_files_are_private_by_default(tmp_path: Path) -> None:
     place = AssetFolder(tmp_path, shared=False)
     before = os.umask(0)
     try:
@@ -168,7 +168,7 @@ def test_new_files_are_private_unless_somebody_wants_otherwise(tmp_path: Path) -
 
 @pytest.mark.slow
 @given(SHORT_KEYS, SHORT_KEYS)
-def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str, right: str) -> None:
+def test_partition_paths_are_unique_and_inside_asset_directory(left: str, right: str) -> None:
     paths = [PLACE.resolve_path(["visits"], partition, "csv") for partition in (left, right)]
     for path in paths:
         assert path.parent == ROOT / "visits"
@@ -178,19 +178,19 @@ def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str,
 
 @pytest.mark.slow
 @given(st.text(min_size=1, max_size=20))
-def test_law_a_partition_and_an_asset_below_never_share_a_file(name: str) -> None:
+def test_partition_path_never_collides_with_nested_asset(name: str) -> None:
     path = PLACE.resolve_path(["visits"], name, "csv")
     with pytest.raises(ConfigError, match="asset key segment"):
         PLACE.resolve_path(["visits", path.stem], "", "csv")
     assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
 
 
-def test_a_key_that_begins_like_a_partition_is_refused() -> None:
+def test_asset_key_with_partition_prefix_is_rejected() -> None:
     with pytest.raises(ConfigError, match="reserved for partition files"):
         PLACE.resolve_path(["visits", "partition=north"], "", "csv")
 
 
-def test_a_write_replaces_a_file_whole_or_leaves_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_replaces_file_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = AssetFolder(tmp_path / "own", shared=False)
     path = place.resolve_path(["b", "a"], "", "csv")
     place.write(path, b"before")
@@ -207,7 +207,7 @@ def test_a_write_replaces_a_file_whole_or_leaves_it(tmp_path: Path, monkeypatch:
     assert [each.name for each in path.parent.iterdir()] == ["a.csv"]
 
 
-def test_reading_is_bounded_and_says_what_was_read(tmp_path: Path) -> None:
+def test_read_file_enforces_size_limit_and_returns_digest(tmp_path: Path) -> None:
     path = tmp_path / "a"
     assert read_file(path) is None
     path.write_bytes(b"abc")
@@ -220,7 +220,7 @@ def test_reading_is_bounded_and_says_what_was_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("plant", ["link", "pipe", "folder"])
-def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None:
+def test_read_file_rejects_non_regular_files(tmp_path: Path, plant: str) -> None:
     path = tmp_path / "planted"
     if plant == "link":
         (tmp_path / "secret").write_bytes(b"own")
@@ -233,7 +233,7 @@ def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None
         read_file(path)
 
 
-def test_a_writer_that_keeps_no_versions_deletes_the_earlier_ones(tmp_path: Path) -> None:
+def test_write_with_zero_retention_deletes_earlier_versions(tmp_path: Path) -> None:
     keeping, lowered = (AssetFolder(tmp_path, shared=False, versions=count) for count in (2, 0))
     path = keeping.resolve_path(["visits"], "", "csv")
     for number in (1, 2, 3):

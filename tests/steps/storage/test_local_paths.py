@@ -52,7 +52,7 @@ SHAREABLE = {"s3", "gs", "abfss"}
         "\\\\server\\lake",
     ],
 )
-def test_an_address_is_an_error_in_every_setting(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_url_is_rejected_in_every_path_setting(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LAKE", address)
     for manager, setting, others in SETTINGS:
         if setting == "exchange" and not SHAREABLE.isdisjoint({address.strip().lower().partition(":")[0]}):
@@ -64,7 +64,7 @@ def test_an_address_is_an_error_in_every_setting(address: str, monkeypatch: pyte
             assert "SECRET" not in str(raised.value)
 
 
-def test_what_names_a_place_on_this_machine_is_that_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_paths_and_file_urls_are_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
     monkeypatch.delenv("LAKE", raising=False)
     names = {
@@ -87,7 +87,7 @@ def test_what_names_a_place_on_this_machine_is_that_place(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-def test_a_variable_that_is_set_for_the_run_alone_stops_it(
+def test_remote_url_in_runtime_environment_variable_fails_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("LAKE", raising=False)
@@ -106,7 +106,7 @@ def test_a_variable_that_is_set_for_the_run_alone_stops_it(
     assert (began, list(tmp_path.iterdir())) == ([], [])
 
 
-def test_partners_and_the_node_are_looked_for_on_this_machine(node: Any) -> None:
+def test_exchange_and_home_arguments_reject_url_as_local_path(node: Any) -> None:
     with pytest.raises(ConfigError, match=r"^exchange starts with s3:"):
         partner_assets(home=node.home, exchange="s3:/lake")
     with pytest.raises(ConfigError, match=r"^exchange starts with s3:"):
@@ -115,7 +115,7 @@ def test_partners_and_the_node_are_looked_for_on_this_machine(node: Any) -> None
         govern(dg.Definitions(), home="s3://lake")
 
 
-def test_a_command_reads_and_writes_files_of_this_machine(tmp_path: Path) -> None:
+def test_intent_file_accepts_only_local_paths(tmp_path: Path) -> None:
     given = {"home": "node", "folder": str(tmp_path), "run": "1", "command": ["true"], "step": "orders"}
     for kind in ("inputs", "outputs"):
         files: dict[str, Any] = {"outputs": {"made": {"asset": "orders", "file": "orders.parquet"}}}

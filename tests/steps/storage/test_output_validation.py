@@ -82,7 +82,7 @@ def schema(**types: str) -> dict[str, Any]:
         ({"n": "BIGINT", "name": "some text"}, True),
     ],
 )
-def test_a_column_is_of_the_type_that_is_declared(
+def test_column_must_have_declared_type(
     node: FakeNode, tmp_path: Path, declared: dict[str, str], *, fits: bool
 ) -> None:
     table = pd.DataFrame({"n": [1, 2], "name": ["a", "b"]})
@@ -94,7 +94,7 @@ def test_a_column_is_of_the_type_that_is_declared(
         assert [each.code for each in node.discards[0].causes] == ["staged_type_differs"]
 
 
-def test_a_file_without_types_is_held_to_none(node: FakeNode, tmp_path: Path) -> None:
+def test_csv_output_skips_type_check(node: FakeNode, tmp_path: Path) -> None:
     table = pd.DataFrame({"n": [1, 2]})
     assert run(node, tmp_path, table, form="csv", metadata=schema(n="timestamp[us]")).success
 
@@ -123,7 +123,7 @@ def test_a_file_without_types_is_held_to_none(node: FakeNode, tmp_path: Path) ->
         (pa.int64(), "patient code", ""),
     ],
 )
-def test_types_are_compared_by_their_meaning(kind: Any, fits: str, differs: str) -> None:
+def test_equivalent_type_names_match(kind: Any, fits: str, differs: str) -> None:
     (found,) = get_column_type_names(pa.schema([("c", kind)])).values()
     names = fits.replace(", ", ",").split()
     assert [matches_declared_type(found, name) for name in names] == [True] * len(names)
@@ -169,7 +169,7 @@ def by(partitions: Any, columns: Any) -> dict[str, Any]:
         (day(), 0),
     ],
 )
-def test_every_row_is_of_the_time_of_its_partition(
+def test_rows_must_fall_within_partition_time_window(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, outside: int
 ) -> None:
     result = run(node, tmp_path, table, "2026-01-02", **by(DAYS, "at"))
@@ -185,7 +185,7 @@ def test_every_row_is_of_the_time_of_its_partition(
 
 
 @pytest.mark.quick
-def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> None:
+def test_ambiguous_dst_timestamp_fits_either_hourly_partition() -> None:
     """Summer time ends on this day: after 02:59 it is 02:00 again."""
     hours = dg.HourlyPartitionsDefinition(
         "2023-10-29-00:00", end_date="2023-10-29-06:00", timezone="Europe/Berlin"
@@ -211,14 +211,14 @@ def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> No
 
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 @pytest.mark.parametrize(("clinics", "fits"), [(["north", "north"], True), (["north", "south"], False)])
-def test_every_row_is_of_the_key_of_its_partition(
+def test_rows_must_match_static_partition_key(
     node: FakeNode, tmp_path: Path, form: str, clinics: list[str], *, fits: bool
 ) -> None:
     table = pd.DataFrame({"clinic": clinics})
     assert run(node, tmp_path, table, "north", form, **by(CLINICS, "clinic")).success is fits
 
 
-def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
+def test_each_partition_dimension_is_checked_against_its_column(node: FakeNode, tmp_path: Path) -> None:
     options = by(BOTH, {"day": "at", "clinic": "clinic"})
     table = pd.DataFrame({"at": [local("2026-01-02T00:00:00")], "clinic": ["north"]})
     assert run(node, tmp_path, table, KEY, **options).success
@@ -228,19 +228,19 @@ def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("named", [{"day": "at"}, "at"])
-def test_a_dimension_without_a_column_is_said(node: FakeNode, tmp_path: Path, named: Any) -> None:
+def test_reports_partition_dimension_without_column(node: FakeNode, tmp_path: Path, named: Any) -> None:
     result = run(node, tmp_path, pd.DataFrame({"at": [1]}), KEY, **by(BOTH, named))
     assert "for each partition dimension: clinic, day" in get_step_failure(result, "released")[0]
     assert node.materializations == []
 
 
-def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode, tmp_path: Path) -> None:
+def test_withheld_partition_column_is_not_checked(node: FakeNode, tmp_path: Path) -> None:
     node.decisions["released"] = make_restrict_decider(["n"])
     table = pd.DataFrame({"clinic": ["south"], "n": [1]})
     assert run(node, tmp_path, table, "north", **by(CLINICS, "clinic")).success
 
 
-def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode, tmp_path: Path) -> None:
+def test_wrong_partition_column_type_fails_without_leaking_values(node: FakeNode, tmp_path: Path) -> None:
     """Whose text holds values."""
     result = run(node, tmp_path, pd.DataFrame({"at": [b"secret-value"]}), "2026-01-02", **by(DAYS, "at"))
     text = get_step_failure(result, "released")[0]
@@ -249,14 +249,14 @@ def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(-3, 3)), max_size=30), st.integers(-3, 3))
-def test_rows_outside_are_counted_as_in_words(values: list[int | None], wanted: int) -> None:
+def test_count_of_rows_outside_partition_matches_naive_count(values: list[int | None], wanted: int) -> None:
     table = pa.table({"n": pa.array(values, pa.int64())})
     assert count_rows_outside_partition(table, "n", str(wanted)) == sum(each != wanted for each in values)
     assert count_rows_outside_partition(table, "none", str(wanted)) == 0
 
 
 @pytest.mark.quick
-def test_what_is_no_time_is_unwritable() -> None:
+def test_invalid_timestamp_in_partition_column_raises_error() -> None:
     with pytest.raises(UnwritableError):
         count_rows_outside_partition(
             pa.table({"at": ["yesterday"]}),

@@ -31,7 +31,7 @@ def staged_in(place: AssetFolder) -> list[str]:
     return sorted(each.name for each in (place.root / STAGING_FOLDER).iterdir())
 
 
-def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place: AssetFolder) -> None:
+def test_staged_file_of_running_writer_is_kept(node: FakeNode, place: AssetFolder) -> None:
     path = place.root / "a.csv"
     beside, lock = place.stage(path, DATA)
     # However long it takes.
@@ -51,9 +51,7 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     assert staged_in(place) == []
 
 
-def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alone(
-    node: FakeNode, place: AssetFolder
-) -> None:
+def test_staged_file_is_kept_if_writer_exits_during_node_query(node: FakeNode, place: AssetFolder) -> None:
     """It may have been recorded between the answer and its end."""
     path = place.root / "a.csv"
     beside, lock = place.stage(path, DATA)
@@ -68,7 +66,7 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
     assert (writers, beside.read_bytes()) == ([], DATA)
 
 
-def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder) -> None:
+def test_partial_file_is_deleted_after_writer_exits(place: AssetFolder) -> None:
     path = place.root / "a.csv"
     beside = path.parent / STAGING_FOLDER / f"{path.name}.{'0' * 16}"
     beside.parent.mkdir(parents=True)
@@ -82,21 +80,23 @@ def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder
     assert staged_in(place) == []
 
 
-def test_who_cannot_tell_whether_a_writer_lives_waits_a_day(place: AssetFolder) -> None:
+def test_writer_without_lock_is_presumed_dead_after_one_day(place: AssetFolder) -> None:
     """As of a writer of an earlier version, or on a file system without locks."""
     beside = place.stage_without_lock(place.root / "a.csv", DATA)
     assert not has_writer_exited(beside, time.time())
     assert has_writer_exited(beside, time.time() + 86_401)
 
 
-def test_of_a_writer_on_another_machine_nobody_can_tell(place: AssetFolder) -> None:
+def test_writer_on_another_host_is_not_presumed_dead(place: AssetFolder) -> None:
     beside, lock = place.stage(place.root / "a.csv", DATA)
     del lock
     get_lock_path(beside).write_text("elsewhere")
     assert not has_writer_exited(beside, time.time())
 
 
-def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, place: AssetFolder) -> None:
+def test_staged_file_is_committed_if_record_arrives_during_cleanup(
+    node: FakeNode, place: AssetFolder
+) -> None:
     path = place.root / "a.csv"
     _, lock = place.stage(path, DATA)
     del lock

@@ -42,7 +42,7 @@ def column_x(data: bytes) -> list[Any]:
         ('n,x\n1,"61,5"\n2,"72,0"\n', ",", [61.5, 72.0]),
     ],
 )
-def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal: str, values: Any) -> None:
+def test_cell_values_are_preserved_when_csv_is_rewritten(text: str, decimal: str, values: Any) -> None:
     data = normalize_csv(text.encode(), CsvSettings(decimal=decimal))
     assert column_x(data) == values
     only_x = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
@@ -52,7 +52,7 @@ def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal
     )
 
 
-def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
+def test_fraction_without_leading_zero_requires_decimal_setting() -> None:
     with pytest.raises(UnwritableError, match=r"line 2, column 2 \('x'\).*Set `decimal"):
         normalize_csv(b"n;x\n1;,5\n2;3\n", CsvSettings())
 
@@ -65,7 +65,7 @@ def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
         ([[("ward", [("I21.4", 2)])]], pa.map_(pa.string(), pa.int64())),
     ],
 )
-def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None:
+def test_map_column_round_trips_through_pandas(rows: Any, item: Any) -> None:
     maps = pa.array(rows, pa.map_(pa.string(), item))
     frame = pa.table({"n": range(len(rows)), "x": maps}).to_pandas()
     back: Any = parse_table(serialize_table(convert_to_arrow(frame), "parquet"), "parquet", as_arrow=True)
@@ -84,7 +84,7 @@ def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None
         ([1, "Ada"], "Use a single type for the nested values"),
     ],
 )
-def test_lists_that_are_no_map_are_refused_for_what_they_hold(cell: Any, said: str) -> None:
+def test_unwritable_list_error_describes_contents_without_values(cell: Any, said: str) -> None:
     with pytest.raises(UnwritableError, match=f"Cannot write column 'x', .*{said}") as raised:
         convert_to_arrow(pd.DataFrame({"x": [cell]}))
     assert "Ada" not in str(raised.value)

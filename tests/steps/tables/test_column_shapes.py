@@ -57,12 +57,12 @@ def in_parquet(table):
         lambda table: {"first": table[:1].to_pandas(), "second": table[1:].to_pandas()},
     ],
 )
-def test_every_kind_of_table_has_the_same_shapes(kind):
+def test_every_table_type_has_same_column_profiles(kind):
     assert compute_column_shapes(kind(TABLE)) == EXPECTED
     assert compute_column_shapes(kind(TABLE), {"ward", "absent"}) == EXPECTED[1:2]
 
 
-def test_shapes_in_words():
+def test_column_profiles_have_readable_descriptions():
     assert [shape.describe() for shape in EXPECTED[:3]] == [
         "text containing email addresses, nearly all distinct",
         "text, 2 distinct values in 50 rows",
@@ -71,13 +71,13 @@ def test_shapes_in_words():
 
 
 @pytest.mark.parametrize("kind", [pa.table, in_parquet])
-def test_the_sample_is_bounded_and_spread(kind):
+def test_sample_is_bounded_and_spans_whole_table(kind):
     (shape,) = compute_column_shapes(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
     assert SHAPE_ROWS / 2 <= shape.rows <= SHAPE_ROWS
     assert shape.distinct == 151
 
 
-def test_a_reader_keeps_its_rows():
+def test_profiling_does_not_consume_batch_reader():
     reader = TABLE.to_reader()
     assert [(shape.name, shape.rows) for shape in compute_column_shapes(reader)] == [
         (name, 0) for name in TABLE.schema.names
@@ -85,7 +85,7 @@ def test_a_reader_keeps_its_rows():
     assert reader.read_all() == TABLE
 
 
-def test_odd_data_raises_nothing():
+def test_profiling_does_not_raise_on_unusual_data():
     class Odd:
         def __str__(self):
             raise RuntimeError

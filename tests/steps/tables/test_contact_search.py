@@ -32,28 +32,28 @@ def cards(count):
 
 
 @pytest.mark.parametrize("text", FINDINGS)
-def test_a_value_is_found(text):
+def test_detects_pii_value(text):
     capitals = text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n").replace(r"\F", r"\f")
     assert findings([text]) == findings([None, "a remark", text, capitals]) == {FINDINGS[text]: 1}
 
 
 @pytest.mark.parametrize("text", CLEAN)
-def test_a_similar_value_is_clean(text):
+def test_lookalike_value_is_not_flagged(text):
     assert findings([text]) == {}
 
 
-def test_rows_do_not_run_together():
+def test_matches_do_not_span_rows():
     assert findings([*CLEAN, *FINDINGS]) == Counter(FINDINGS.values())
 
 
-def test_an_iban_spans_lines_but_not_rows():
+def test_iban_can_span_lines_but_not_rows():
     assert findings(["DE89 3704 0044\n0532 0130 00"]) == {IBAN: 1}
     assert findings(["DE89 3704 0044", "0532 0130 00"]) == {}
     assert findings(["DE89 3704 0044 0532\n", "0130 00 DE00370400440532013000"]) == {}
 
 
 @pytest.mark.parametrize("text", ["Anna+49 30 12345678", "homePhone+493012345678"])
-def test_a_phone_number_is_found_directly_after_a_word(text):
+def test_detects_phone_number_directly_after_word(text):
     assert findings([text]) == {PHONE: 1}
     assert findings([text], harmless=["+493012345678"]) == {}
 
@@ -85,7 +85,7 @@ def test_numbers_and_unused_labels_are_not_searched():
     assert findings([4111111111111111], [None], [True], TEXTS.dictionary_encode()[:1], TEXTS[:0]) == {}
 
 
-def test_harmless_exempts_single_values():
+def test_harmless_list_exempts_only_listed_values():
     rows = ["Ask HELP@shop.example.", "+49 (0)30 123456-0", "de89370400440532013000", "4111-1111-1111-1111"]
     harmless = ["help@Shop.example", "+49301234560", "DE89 3704 0044 0532 0130 00", "4111 1111 1111 1111"]
     assert findings(rows) == {MAIL: 1, PHONE: 1, IBAN: 1, CARD: 1}
@@ -94,7 +94,7 @@ def test_harmless_exempts_single_values():
 
 
 @pytest.mark.parametrize("count", [12, 100, 6_000])
-def test_cards_count_by_their_share(count):
+def test_card_detection_depends_on_share_of_valid_numbers(count):
     orders = ids(count, 15, start="4")
     assert findings(orders) == {}
     assert findings(orders, ["card 4111 1111 1111 1111"]) == {CARD: 1}
@@ -102,36 +102,36 @@ def test_cards_count_by_their_share(count):
     assert findings(orders, cards(count)) == findings(cards(count), orders) != {}
 
 
-def test_long_ids_are_no_cards_and_hide_none():
+def test_long_ids_are_not_flagged_and_do_not_hide_cards():
     others = [*ids(300, 17, start="62"), *ids(300, 12, start="4")]
     assert findings(others) == {}
     assert findings(others, ["4111111111111111"]) == {CARD: 1}
 
 
-def test_harmless_values_match_in_any_typography():
+def test_harmless_values_match_regardless_of_formatting():
     assert findings(["+ 1 415 555 2671"], harmless=["+1 (415) 555\u20112671"]) == {}
 
 
-def test_the_groups_of_an_iban_are_no_card():
+def test_iban_digit_groups_are_not_flagged_as_card():
     assert findings(["DE00 4111 1111 1111 1111 00"]) == {}
 
 
-def test_a_repeated_order_number_counts_once():
+def test_repeated_order_number_counts_once():
     assert findings(["4111111111111111"] * 500, ids(30, 16)) == {}
 
 
-def test_times_and_eans_hide_no_card():
+def test_timestamps_and_eans_do_not_hide_cards():
     others = [*ids(99, 14, start="17"), *ids(99, 10, start="2024"), *ids(99, 12, start="4")]
     assert findings(others, ["4111111111111111"]) == {CARD: 1}
 
 
-def test_the_count_stops_and_other_kinds_are_still_found():
+def test_count_is_capped_and_other_kinds_are_still_detected():
     addresses = [f"p{n}@mail.example" for n in range(2 * FINDINGS_MAX)]
     assert findings(addresses, ["+49 171 5550000"]) == {MAIL: FINDINGS_MAX, PHONE: 1}
 
 
 @pytest.mark.slow
-def test_false_candidates_hide_no_finding():
+def test_many_false_candidates_do_not_hide_real_match():
     false = [f"p{n}@2x.png DE00{n:018} +999 {n:09}" for n in range(40_000)]
     true = "ada@mail.example DE89370400440532013000 +49 171 5550000"
     assert findings([*false, true]) == {MAIL: 1, IBAN: 1, PHONE: 1}
@@ -145,11 +145,11 @@ def test_false_candidates_hide_no_finding():
         ("be", 14, "0123456789"),
     ],
 )
-def test_random_ids_are_no_ibans(start, length, signs):
+def test_random_ids_are_not_flagged_as_ibans(start, length, signs):
     assert findings(ids(500, length, signs, start)) == {}
 
 
-def test_the_advice_of_audit_mode_reads_all_rows():
+def test_audit_mode_advice_scans_all_rows():
     remarks = [f"remark {n}" for n in range(5_000)]
     remarks[1] = "paid with 4111 1111 1111 1111"
     assert find_contact_columns(pa.table({"remark": remarks, "logo": ["logo@2x.png"] * 5_000})) == {
@@ -158,7 +158,7 @@ def test_the_advice_of_audit_mode_reads_all_rows():
 
 
 @pytest.mark.slow
-def test_clean_text_imports_no_library():
+def test_scanning_clean_text_imports_no_validation_libraries():
     program = (
         "import sys, pyarrow; from comity.steps.tables.contact_values import PiiScanner; s = PiiScanner();"
         "s.add(pyarrow.array(['a', 'a@b.example'])); s.findings();"

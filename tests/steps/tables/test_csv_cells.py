@@ -42,7 +42,7 @@ def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
 
 @pytest.mark.slow
 @given(ROWS, st.lists(NAMES, min_size=2, max_size=2, unique=True))
-def test_law_what_is_written_comes_back_to_the_letter(rows: list[tuple[str, str]], names: list[str]) -> None:
+def test_arbitrary_strings_round_trip_exactly(rows: list[tuple[str, str]], names: list[str]) -> None:
     """Line ends, quotes and commas included."""
     frame = pd.DataFrame(rows, columns=names, dtype=object)
     assert texts(serialize_frame_to_csv(frame)) == {
@@ -60,7 +60,7 @@ def test_law_what_is_written_comes_back_to_the_letter(rows: list[tuple[str, str]
         b"time,sex\n1,1\n \n",
     ],
 )
-def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: bytes) -> None:
+def test_ragged_rows_are_rejected_by_every_parser(data: bytes) -> None:
     for read in (
         lambda: parse_table(data, "csv", as_arrow=False),
         lambda: parse_table(data, "csv", as_arrow=True),
@@ -74,17 +74,17 @@ def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: byt
 
 
 @pytest.mark.parametrize("before", ["", "\n", "\r\n\r\n"])
-def test_a_header_after_empty_lines_is_no_row(before: str) -> None:
+def test_blank_lines_before_header_are_skipped(before: str) -> None:
     assert texts(f"{before}time,sex\n1,f\n".encode()) == {"time": ["1"], "sex": ["f"]}
 
 
-def test_two_columns_of_one_name_are_two_columns() -> None:
+def test_duplicate_column_names_are_rejected() -> None:
     """A permit for the name is not one for both."""
     with pytest.raises(UnwritableError, match="both named"):
         summarize_csv(b"time,time\n1,anna\n", [], adopted=True)
 
 
-def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
+def test_unnamed_column_gets_pandas_placeholder_name() -> None:
     """`write.csv` of R writes the names of rows so."""
     data = b'"","time"\n"1",7\n'
     table = frame_of(data)
@@ -92,35 +92,35 @@ def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
     assert summarize_csv(data, [], adopted=True).names == ("Unnamed: 0", "time")
 
 
-def test_a_cell_is_its_text_and_an_empty_one_may_be_none() -> None:
+def test_cells_are_read_verbatim_and_empty_cells_can_be_null() -> None:
     data = b"site\n007\n7\n7.0\nNA\nnull\n 7\n"
     assert texts(data, empty_is_none=True)["site"] == ["007", "7", "7.0", "NA", "null", " 7"]
     assert texts(b'a,b\n,""\n', empty_is_none=True) == {"a": [None], "b": [None]}
     assert texts(b'a,b\n,""\n') == {"a": [""], "b": [""]}
 
 
-def test_a_name_may_have_a_zero_byte() -> None:
+def test_column_name_can_contain_nul_byte() -> None:
     """Arrow loses rows if it skips such a header."""
     assert texts(b"a,b\0\n1,2\n3,4\n") == {"a": ["1", "3"], "b\0": ["2", "4"]}
 
 
 @pytest.mark.parametrize("data", [b"a,b", b"a,b\n", b"\xef\xbb\xbfa,b\r\n"])
-def test_a_header_alone_is_a_table_without_rows(data: bytes) -> None:
+def test_header_only_file_is_empty_table(data: bytes) -> None:
     assert texts(data) == {"a": [], "b": []}
 
 
-def test_a_row_may_be_longer_than_a_block() -> None:
+def test_row_can_exceed_block_size() -> None:
     long = "x" * (BLOCK_BYTES + 1)
     assert texts(f'a,b\n1,2\n"{long}",4\n'.encode()) == {"a": ["1", long], "b": ["2", "4"]}
 
 
-def test_readers_get_numbers_as_pandas_guesses_them() -> None:
+def test_numeric_types_are_inferred_as_in_pandas() -> None:
     table = frame_of(b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n")
     assert (table["n"].sum(), table["share"].isna().tolist(), table["ok"].sum()) == (15, [True, False], 1)
     assert table["large"][0] == 2**64 - 1
 
 
-def test_texts_that_look_like_numbers_stay_texts_for_readers() -> None:
+def test_numeric_looking_codes_remain_strings() -> None:
     """Codes of countries, postcodes and articles."""
     written = b"country,postcode,code,day\nNA,01067,1E10,2024-03-05\nDE,10115,22,\n"
     table = frame_of(written)
@@ -131,7 +131,7 @@ def test_texts_that_look_like_numbers_stay_texts_for_readers() -> None:
 
 
 @pytest.mark.parametrize("as_arrow", [False, True])
-def test_texts_that_a_step_returns_are_the_same_texts_in_the_next(*, as_arrow: bool) -> None:
+def test_string_columns_round_trip_without_type_inference(*, as_arrow: bool) -> None:
     """Whatever they look like, and whether a row above them is empty."""
     texts = {
         "whole": [None, "10115", "7"],
@@ -149,7 +149,7 @@ def test_texts_that_a_step_returns_are_the_same_texts_in_the_next(*, as_arrow: b
     assert found == frame.astype(object).where(frame.notna(), None).to_dict("records")
 
 
-def test_a_missing_text_of_r_is_missing() -> None:
+def test_unquoted_na_from_r_is_read_as_null() -> None:
     """R writes names and texts in quotes, and `NA` without quotes."""
     table = frame_of(b'"","site"\n"1","a"\n"2",NA\n')
     assert table["site"].isna().tolist() == [False, True]

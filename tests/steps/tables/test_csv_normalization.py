@@ -69,7 +69,7 @@ SAME = {
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", SAME)
-def test_one_safe_reading_is_the_same_table_for_every_reader(case: str) -> None:
+def test_unambiguous_dialects_normalize_to_same_csv(case: str) -> None:
     text = SAME[case]
     assert uniform(text) == PLAIN
 
@@ -87,7 +87,7 @@ SET = {
 
 
 @pytest.mark.parametrize("case", SET)
-def test_a_file_with_two_readings_is_refused_with_the_setting_that_mends_it(case: str) -> None:
+def test_ambiguous_file_error_suggests_working_setting(case: str) -> None:
     text, settings = SET[case]
     ((name, value),) = settings.items()
     shown = str(value).lower() if isinstance(value, (bool, int)) else f'"{value}"'
@@ -130,7 +130,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_refusal_says_where_the_fault_is(case: str) -> None:
+def test_malformed_file_error_reports_location_without_values(case: str) -> None:
     text, message = REFUSED[case]
     with pytest.raises(UnwritableError, match=message) as caught:
         uniform(text)
@@ -159,7 +159,7 @@ def test_a_refusal_says_where_the_fault_is(case: str) -> None:
         "12.03.1957;anna 01.11.1964;bert",
     ],
 )
-def test_the_first_row_of_an_export_without_names_does_not_become_the_names(rows: str) -> None:
+def test_first_row_of_headerless_file_is_not_used_as_header(rows: str) -> None:
     for separator in ";,\t":
         text = rows.replace(";", separator).replace(" ", "\n").replace("_", " ") + "\n"
         with pytest.raises(
@@ -196,7 +196,7 @@ def test_the_first_row_of_an_export_without_names_does_not_become_the_names(rows
         "site;2023;2024",
     ],
 )
-def test_names_may_look_like_values(rows: str) -> None:
+def test_column_names_may_look_like_values(rows: str) -> None:
     text = rows.replace(" ", "\n").replace("_", " ") + "\n"
     assert uniform(text) == text.replace(";", ",")
     assert uniform(text.replace(";", ",")) == text.replace(";", ",")
@@ -219,14 +219,16 @@ MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
         (MONTHS.replace("\n", "\n;-\n", 1), {"units": True}, "Set `units = true`"),
     ],
 )
-def test_lines_above_and_below_a_table_are_no_rows(text: str, settings: dict[str, Any], said: str) -> None:
+def test_preamble_and_footer_lines_are_not_read_as_rows(
+    text: str, settings: dict[str, Any], said: str
+) -> None:
     with pytest.raises(UnwritableError, match=said):
         uniform(text)
     if settings:
         assert uniform(text, **settings) == MONTHS.replace(";", ",")
 
 
-def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
+def test_two_row_header_is_refused_with_actionable_advice() -> None:
     text = "ward;2025;;2026;\n;cases;days;cases;days\nheart;204;913;311;1009\n"
     for settings, message in (
         ({}, r"spans lines 1 and 2\. Put one name for each column"),
@@ -242,7 +244,7 @@ def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
 @pytest.mark.parametrize(
     "number", ["3.412", "3,412", "3'412", "3 412", "3\u00a0412", "3.412.100", "3,412,100"]
 )
-def test_thousands_are_decided_by_their_own_column(beside: str, number: str) -> None:
+def test_thousands_separator_is_not_inferred_from_other_columns(beside: str, number: str) -> None:
     one, other = beside.split(" ")
     text = f"x;days;phone\n{one};{number};+49 711 123 456\n{other};-;0711 123 456\n"
     with pytest.raises(UnwritableError, match=r"line 2, column 2 \('days'\) .*Set `decimal = "):
@@ -254,7 +256,7 @@ def test_thousands_are_decided_by_their_own_column(beside: str, number: str) -> 
     )
 
 
-def test_decimal_signs_change_in_columns_of_numbers_alone() -> None:
+def test_decimal_separator_is_converted_only_in_numeric_columns() -> None:
     text = "a;b;c;d\n1.234,5;1,2;05.03.2024;1.234\n-7;x;06.03.2024;NA\n;1,2;;2.000.000\n"
     assert uniform(text, decimal=",") == (
         'a,b,c,d\n1234.5,"1,2",05.03.2024,1234\n-7,x,06.03.2024,NA\n,"1,2",,2000000\n'
@@ -274,7 +276,7 @@ def test_decimal_signs_change_in_columns_of_numbers_alone() -> None:
         ("01.02.2024 3", True),
     ],
 )
-def test_numbers_without_a_sure_decimal_sign_are_refused(numbers: str, *, is_sure: bool) -> None:
+def test_ambiguous_decimal_separator_is_refused(numbers: str, *, is_sure: bool) -> None:
     text = "n;town\n" + "".join(f"{number};ulm\n" for number in numbers.split(" "))
     if is_sure:
         assert uniform(text).count("\n") == 3
@@ -307,7 +309,7 @@ def test_numbers_without_a_sure_decimal_sign_are_refused(numbers: str, *, is_sur
         "a,b",
     ],
 )
-def test_a_file_that_every_reader_reads_alike_stays_as_it_was_written(text: str) -> None:
+def test_standard_csv_is_left_unchanged(text: str) -> None:
     assert uniform(text) == text
 
 
@@ -320,7 +322,9 @@ def test_a_file_that_every_reader_reads_alike_stays_as_it_was_written(text: str)
     st.sampled_from(",;\t|"),
     st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
 )
-def test_law_no_cell_changes_without_a_word(rows: list[list[str]], separator: str, quoting: Any) -> None:
+def test_normalization_never_silently_changes_cells(
+    rows: list[list[str]], separator: str, quoting: Any
+) -> None:
     """Rows without any value may be left out."""
     text = io.StringIO()
     csv.writer(text, delimiter=separator, quoting=quoting, lineterminator="\n").writerows(rows)
@@ -329,23 +333,23 @@ def test_law_no_cell_changes_without_a_word(rows: list[list[str]], separator: st
         assert found in (rows, [row for row in rows if any(map(str.strip, row))])
 
 
-def test_a_separator_that_the_file_does_not_have_is_refused() -> None:
+def test_wrong_separator_setting_is_refused() -> None:
     with pytest.raises(UnwritableError, match="appear to be separated by ','"):
         uniform(PLAIN, separator=";")
 
 
-def test_an_encoding_that_would_spoil_the_letters_is_refused() -> None:
+def test_wrong_encoding_setting_for_utf8_file_is_refused() -> None:
     with pytest.raises(UnwritableError, match=r"is encoded as UTF-8.*Remove the `encoding` setting"):
         uniform(PLAIN, encoding="cp1252")
 
 
-def test_a_person_can_say_that_values_are_names() -> None:
+def test_header_setting_allows_numeric_column_names() -> None:
     text = "7,61.5\n1,2\n"
     assert uniform(text, header=1) == text
 
 
 @pytest.mark.slow
-def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
+def test_normalization_preserves_cell_contents() -> None:
     long = "x" * 200_000
     text = f'a;b;c\nNA;01067;"1\r\n2"\n1E10;" 7";"{long}"\n'
     data = uniform(text).encode()
@@ -354,7 +358,7 @@ def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
     assert summarize_csv(data, [], adopted=True).rows == 2
 
 
-def test_what_a_reader_gets_has_the_types_of_its_cells() -> None:
+def test_normalized_numbers_are_parsed_as_numeric() -> None:
     table = parse_table(uniform(SEMICOLONS).encode(), "csv", as_arrow=False)
     assert isinstance(table, pd.DataFrame)
     assert table["share"].tolist() == [61.5, 80.25, 72.0]

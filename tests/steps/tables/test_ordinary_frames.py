@@ -49,7 +49,7 @@ def dump(data):
 
 
 @pytest.mark.parametrize("name", FRAMES | UNNAMED_INDEX_FRAMES)
-def test_a_frame_round_trips(name):
+def test_dataframe_round_trips(name):
     frame = (FRAMES | UNNAMED_INDEX_FRAMES)[name]
     data, table, batched = write(frame), convert_to_arrow(frame), io.BytesIO()
     assert_frames_identical(read(data), frame)
@@ -62,7 +62,7 @@ def test_a_frame_round_trips(name):
 
 
 @pytest.mark.parametrize("name", FRAMES)
-def test_a_frame_can_be_restricted(name):
+def test_dataframe_can_be_restricted(name):
     frame = FRAMES[name]
     actual = read(write(frame, NO_IDS))
     assert (list(actual.index), list(actual.columns)) == (list(frame.index), list(frame.columns))
@@ -70,12 +70,12 @@ def test_a_frame_can_be_restricted(name):
     assert_frames_identical(restrict_table(frame, NO_IDS, preserve_type=True).value, frame)
 
 
-def test_pandas_itself_reads_the_flat_table():
+def test_plain_pandas_reads_flattened_table():
     flat = pd.read_parquet(io.BytesIO(write(FRAMES["pivot by integers"])))
     assert list(flat) == ["ward", "2024", "2025"]
 
 
-def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
+def test_csv_error_reports_interval_column_and_working_fix():
     frame = pd.DataFrame({"n": [1, 2], "band": pd.cut([5, 99], [0, 10])})
     with pytest.raises(UnwritableError, match=r"column 'band' .* intervals.*astype\(.string.\)"):
         serialize_table(convert_to_arrow(frame), "csv")
@@ -84,13 +84,13 @@ def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
     assert list(bands.isna()) == [False, True]
 
 
-def test_a_batched_write_reports_the_unsupported_column():
+def test_batched_write_reports_unsupported_column():
     table = pa.table({"n": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
     with pytest.raises(UnwritableError, match="Cannot write column 'span'"):
         write_large_parquet(BatchedTable(table.schema, iter([table])), io.BytesIO())
 
 
-def test_a_csv_file_has_the_index_as_columns():
+def test_csv_stores_index_as_columns():
     data = serialize_table(convert_to_arrow(FRAMES["pivot by integers"]), "csv")
     assert list(parse_table(data, "csv", as_arrow=False)) == ["ward", "2024", "2025"]
 
@@ -139,7 +139,7 @@ def test_categories_of_withheld_rows_are_not_written(grades):
     assert str(SECRET) not in str(restrict_table(stored, permit, preserve_type=True).value.schema.metadata)
 
 
-def test_an_export_has_no_pii_in_its_index_or_unused_categories():
+def test_export_has_no_pii_in_index_or_unused_categories():
     permit = replace(FREE, columns=["to", "n"], export=ExportTerms("listed"))
     frame = pd.DataFrame({"to": pd.Categorical(["nobody", "ada@mail.example"]), "n": 1}).set_index("to")
     assert "ada@" not in dump(write(frame[:1], permit))
@@ -165,7 +165,7 @@ def test_labels_that_could_bypass_the_permit_are_refused(frame):
 
 
 @pytest.mark.parametrize("key", ["comity.layout", "comity.types"])
-def test_invalid_metadata_changes_no_name_or_value(key):
+def test_invalid_metadata_is_ignored(key):
     table = pa.table({"n": [1, 2], "at": pa.array([1, 2], pa.timestamp("ms"))})
     labels = (["other"], [], [["period", 10**30, "?"]], [["timestamp", "2026-01-01T00:00Z", "../x"]], [[]])
     categories = ([["1"]], [["1", "2", "2"]], [["1", "2", None]], [["x"]], [["1"], ["2"]], [[]])
@@ -181,7 +181,7 @@ def test_invalid_metadata_changes_no_name_or_value(key):
         )
 
 
-def test_a_dictionary_counts_once_against_the_size_limit():
+def test_dictionary_counts_once_against_size_limit():
     frame = pd.DataFrame(
         {"n.label": pd.Categorical.from_codes(np.arange(200_000) % 999, [f"{n:01000}" for n in range(999)])}
     )

@@ -65,7 +65,7 @@ def every_type() -> pd.DataFrame:
 
 
 @pytest.mark.slow
-def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
+def test_every_pandas_dtype_round_trips_through_parquet() -> None:
     pd.testing.assert_frame_equal(again(every_type()), every_type())
     assert serialize_table(convert_to_arrow(every_type()), "parquet") == serialize_table(
         convert_to_arrow(every_type()), "parquet"
@@ -73,7 +73,7 @@ def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
 
 
 @pytest.mark.slow
-def test_a_process_that_made_no_periods_reads_them(tmp_path: Path) -> None:
+def test_fresh_process_reads_period_and_interval_dtypes(tmp_path: Path) -> None:
     """Steps run in processes of their own, and pandas tells Arrow of its types when it first needs them."""
     (tmp_path / "table").write_bytes(
         serialize_table(convert_to_arrow(every_type()[["month", "between"]]), "parquet")
@@ -89,7 +89,7 @@ def test_a_process_that_made_no_periods_reads_them(tmp_path: Path) -> None:
     assert read.stdout.strip() == "period[M];interval[int64, right]"
 
 
-def test_whole_numbers_of_arrow_stay_whole_and_others_keep_the_type_of_numpy() -> None:
+def test_nullable_arrow_integers_stay_integers_and_others_use_numpy() -> None:
     table = pa.table({"gap": [ID, None], "whole": [ID, 2], "float": [1.0, None], "lists": [[ID, None], None]})
     back = again(table)
     assert back.dtypes.astype(str).tolist() == ["Int64", "int64", "float64", "object"]
@@ -98,7 +98,7 @@ def test_whole_numbers_of_arrow_stay_whole_and_others_keep_the_type_of_numpy() -
     assert mixed["id"].tolist() == [ID, pd.NA]
 
 
-def test_a_file_without_types_of_pandas_is_read_as_well() -> None:
+def test_reads_parquet_written_by_other_programs() -> None:
     """As every file that was written before there were any, and those of other programs."""
     sink = io.BytesIO()
     pq.write_table(pa.table({"id": pa.array([ID, None], pa.int64()), "n": [1, 2]}), sink)
@@ -112,7 +112,7 @@ def test_a_file_without_types_of_pandas_is_read_as_well() -> None:
     pd.testing.assert_frame_equal(read, frame, check_freq=False)
 
 
-def test_categories_of_polars_are_kept() -> None:
+def test_polars_categoricals_are_preserved() -> None:
     """Polars hands them over as a dictionary of string views, which no Parquet file and no cast of Arrow takes."""
     frame = pl.DataFrame(
         {
@@ -130,14 +130,14 @@ def test_categories_of_polars_are_kept() -> None:
     assert str(again(frame)["sex"].dtype) == "category"
 
 
-def test_a_column_that_was_cast_has_the_type_that_it_was_cast_to() -> None:
+def test_cast_column_ignores_stale_pandas_metadata() -> None:
     """Its table still says what it was before."""
     table = pa.Table.from_pandas(pd.DataFrame({"id": pd.array([ID, None], "Int64")}))
     table = table.set_column(0, "id", table.column("id").cast(pa.string()))
     assert again(table)["id"][0] == str(ID)
 
 
-def test_restricted_tables_keep_their_types_and_say_nothing_of_what_was_withheld() -> None:
+def test_restricted_table_keeps_dtypes_and_leaks_no_withheld_data() -> None:
     at_least = CodedReason("min_group_rows", {"column": "site", "rows": 2})
     output = PermittedOutput("clinic.example/released", "", "restrict", ["id"], False, [at_least])
     frame = pd.DataFrame(
@@ -187,7 +187,7 @@ ZONED = TIME.replace(tzinfo=dt.UTC)
     ],
     ids=str,
 )
-def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[object], said: str) -> None:
+def test_mixed_type_column_is_rejected_instead_of_coerced(values: list[object], said: str) -> None:
     frame = pd.DataFrame({"n": 1, "begins": pd.Series(values, dtype=object)})
     with pytest.raises(UnwritableError, match=f"Cannot write column 'begins', .*{said}") as raised:
         convert_to_arrow(frame)
@@ -209,14 +209,14 @@ def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[obj
     ],
     ids=str,
 )
-def test_values_that_have_a_type_in_common_arrive(values: list[object]) -> None:
+def test_object_column_with_common_type_is_converted(values: list[object]) -> None:
     column = convert_to_arrow(pd.DataFrame({"begins": pd.Series(values, dtype=object)})).column(0)
     assert len(column) == len(values)
     for value, kept in zip(values, column.to_pylist(), strict=True):
         assert kept in (value, None) or isinstance(value, dict) or pd.Timestamp(kept) == value
 
 
-def test_a_name_can_have_line_breaks() -> None:
+def test_column_name_can_contain_control_characters() -> None:
     """People write them into the cells of spreadsheets."""
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     names = ["Größe\n(cm)", "n\0", "a\tb", "x" * 4096]
@@ -239,9 +239,7 @@ def test_a_name_can_have_line_breaks() -> None:
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
-def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
-    names: list[object], said: str
-) -> None:
+def test_invalid_column_name_is_rejected_before_write(names: list[object], said: str) -> None:
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     with pytest.raises(UnwritableError, match=said) as raised:
         restriction.restrict_table(
@@ -253,7 +251,7 @@ def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
 # CSV, which holds no types
 
 
-def test_whole_numbers_in_csv_stay_whole_where_some_are_missing() -> None:
+def test_csv_integers_with_nulls_stay_integers() -> None:
     frame = pd.DataFrame(
         {
             "id": pd.array([ID, None, 5], "Int64"),
@@ -284,7 +282,7 @@ def test_whole_numbers_in_csv_stay_whole_where_some_are_missing() -> None:
         (["1", "", str(2**70)], None),
     ],
 )
-def test_only_whole_numbers_are_taken_for_whole(cells: list[str], kind: str | None) -> None:
+def test_csv_infers_integer_dtype_only_for_integers(cells: list[str], kind: str | None) -> None:
     """In a column of two of one name, too."""
     data = "n,n\n" + "".join(f"{cell},x\n" for cell in cells)
     found: Any = parse_table(data.encode(), "csv", as_arrow=False)
@@ -296,7 +294,7 @@ def test_only_whole_numbers_are_taken_for_whole(cells: list[str], kind: str | No
 @pytest.mark.parametrize(
     ("last", "kind"), [(2**64 - 1, "uint64"), ("", "Int64"), ("x", str(pd.Series(["x"]).dtype))]
 )
-def test_a_value_far_below_does_not_round_the_identifiers_above(last: object, kind: str) -> None:
+def test_late_csv_value_does_not_round_earlier_ids(last: object, kind: str) -> None:
     """pandas guesses the type of each part of a large file."""
     data = "id,n\n" + f"{ID},1\n" * 30_000 + f"{last},1\n"
     found: Any = parse_table(data.encode(), "csv", as_arrow=False)
@@ -317,7 +315,7 @@ def test_a_value_far_below_does_not_round_the_identifiers_above(last: object, ki
     ],
     ids=str,
 )
-def test_partitions_are_joined_only_if_each_value_arrives(
+def test_partitions_are_concatenated_only_if_lossless(
     one: list[object], other: list[object], *, is_joined: bool
 ) -> None:
     wanted = RequestedTableType(ARROW, by_partition=False, columns=None)
@@ -332,16 +330,16 @@ def test_partitions_are_joined_only_if_each_value_arrives(
 
 @pytest.mark.slow
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
-def test_law_floats_in_csv_come_back_to_the_last_digit(values: list[float]) -> None:
+def test_floats_round_trip_exactly_through_csv(values: list[float]) -> None:
     assert again(pd.DataFrame({"n": values}), "csv")["n"].tolist() == values
 
 
-def test_a_list_in_csv_is_written_whole() -> None:
+def test_long_list_is_not_truncated_in_csv() -> None:
     text = again(pd.DataFrame({"n": [list(range(2_000))]}), "csv")["n"][0]
     assert text.strip("[]").split() == [str(each) for each in range(2_000)]
 
 
-def test_a_csv_file_has_no_column_without_a_name() -> None:
+def test_csv_write_rejects_empty_column_name() -> None:
     with pytest.raises(UnwritableError, match="column name is empty"):
         again(pd.DataFrame({"": [1]}), "csv")
 
@@ -364,7 +362,7 @@ def test_a_csv_file_has_no_column_without_a_name() -> None:
     ],
     ids=lambda index: type(index).__name__,
 )
-def test_an_index_with_data_is_restored(index: pd.Index) -> None:
+def test_index_with_data_is_restored(index: pd.Index) -> None:
     pd.testing.assert_index_equal(again(pd.DataFrame({"n": [1, 2]}, index=index)).index, index)
 
 
@@ -377,13 +375,13 @@ def test_an_index_with_data_is_restored(index: pd.Index) -> None:
         pd.Index([1, 2], name="n"),
     ],
 )
-def test_an_index_that_cannot_become_columns_is_an_error(index: pd.Index) -> None:
+def test_index_that_cannot_become_columns_raises_error(index: pd.Index) -> None:
     with pytest.raises(UnwritableError, match=r"reset_index\(\)") as raised:
         again(pd.DataFrame({"n": [1, 2]}, index=index))
     assert raised.value.cause.code == "index_named"
 
 
-def test_row_numbers_are_no_data_however_a_table_was_made() -> None:
+def test_positional_index_is_dropped_after_filter_concat_or_sort() -> None:
     frame = pd.DataFrame({"n": [3, 1, 2]})
     filtered = [frame[1:], frame[:0], frame[frame["n"] > 1], frame.convert_dtypes().dropna()]
     empty = pd.DataFrame(columns=["n"])
@@ -424,7 +422,7 @@ def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOMan
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
-def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Path, store: str) -> None:
+def test_large_nullable_id_reaches_next_step_unchanged(node: FakeNode, tmp_path: Path, store: str) -> None:
     manager = (
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb"))
         if store == "duckdb"
@@ -441,7 +439,7 @@ def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_unnamed_ids_in_an_index_stop_the_write_of_every_store(node: FakeNode, tmp_path: Path) -> None:
+def test_ids_in_unnamed_index_fail_write_in_every_store(node: FakeNode, tmp_path: Path) -> None:
     frame = pd.DataFrame({"close": [1.0, 2.0]}, index=[ID, ID + 1])
 
     @dg.asset

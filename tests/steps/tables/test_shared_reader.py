@@ -65,14 +65,14 @@ def readings(data: bytes, folder: Path) -> list[Any]:
     ]
 
 
-def test_no_other_code_opens_a_table_file() -> None:
+def test_only_designated_modules_open_table_files() -> None:
     files = [file for top in ("steps", "node", "dagster_bridge") for file in (ROOT / top).rglob("*.py")]
     reading = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}
     assert reading == READERS.keys(), "use ParquetReader, or a function of csv_cells"
 
 
 @pytest.mark.parametrize("columns", [{"far": FAR}, {"fine": FINE}, {"n": range(5), "fine": FINE, "a.b": FAR}])
-def test_int96_times_arrive_unchanged(tmp_path: Path, columns: dict[str, Any]) -> None:
+def test_int96_timestamps_are_read_unchanged(tmp_path: Path, columns: dict[str, Any]) -> None:
     table = pa.table(columns)
     data = int96(table, row_group_size=2)
     for read in (*readings(data, tmp_path), pa.table(to_duckdb_relation(ParquetTable(data)))):
@@ -81,17 +81,19 @@ def test_int96_times_arrive_unchanged(tmp_path: Path, columns: dict[str, Any]) -
     assert ParquetTable(data).select([last]).read_all().equals(table.select([last]))
 
 
-def test_a_frame_has_the_year_9999() -> None:
+def test_dataframe_preserves_year_9999() -> None:
     frame: Any = parse_table(int96(pa.table({"far": FAR})), "parquet", as_arrow=False)
     assert list(frame["far"].dt.year[:2]) == [9999, 1]
 
 
-def test_times_that_fit_keep_the_type_of_earlier_releases(tmp_path: Path) -> None:
+def test_in_range_int96_timestamps_keep_default_pyarrow_type(tmp_path: Path) -> None:
     data = int96(pa.table({"near": FAR[3:]}))
     assert all(read.equals(pq.read_table(io.BytesIO(data))) for read in readings(data, tmp_path))
 
 
-def test_nested_and_late_times_are_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_out_of_range_timestamps_in_nested_fields_and_late_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(parquet_reader, "_SCAN_ROWS", 2)
     times = TIMES[::-1]
     table = pa.table(
@@ -106,7 +108,7 @@ def test_nested_and_late_times_are_seen(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("first", [0, 3])
-def test_a_negative_time_of_day_of_older_writers_is_read(first: int) -> None:
+def test_reads_int96_with_negative_time_of_day(first: int) -> None:
     data = int96(pa.table({"at": FAR[first:]}), compression="none", use_dictionary=False)
     noon, day = 12 * 3_600 * 10**9, date(1960, 3, 4).toordinal() + 1_721_425
     older = data.replace(struct.pack("<qi", noon, day), struct.pack("<qi", -noon, day + 1))
@@ -114,7 +116,7 @@ def test_a_negative_time_of_day_of_older_writers_is_read(first: int) -> None:
     assert parse_written_table(older, "parquet")["at"].to_pylist() == TIMES[first:]
 
 
-def test_partitions_with_and_without_far_times_are_one_table() -> None:
+def test_concatenates_partitions_with_and_without_extreme_timestamps() -> None:
     parts = [parse_written_table(int96(pa.table({"at": part})), "parquet") for part in (FAR[:3], FAR[3:])]
     assert concat_partition_tables(parts)["at"].to_pylist() == TIMES
     with pytest.raises(pa.ArrowInvalid):
@@ -122,7 +124,9 @@ def test_partitions_with_and_without_far_times_are_one_table() -> None:
 
 
 @pytest.mark.parametrize(("separator", "encoding"), [(";", "utf-8"), ("\t", "utf-16")])
-def test_checks_see_the_columns_of_any_csv_file(tmp_path: Path, separator: str, encoding: str) -> None:
+def test_output_checks_detect_columns_in_other_csv_dialects(
+    tmp_path: Path, separator: str, encoding: str
+) -> None:
     (file := tmp_path / "t.csv").write_text("email;kg\na@b.example;61,5\n".replace(";", separator), encoding)
     seen = inspect_table_path(file)
     assert seen is not None
@@ -151,7 +155,9 @@ def stata(version: int) -> bytes:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 @pytest.mark.parametrize("encoding", ["", "cp1250"])
-def test_a_file_of_another_program_is_named(tmp_path: Path, data: bytes, kind: str, encoding: str) -> None:
+def test_unsupported_file_format_is_identified_in_error(
+    tmp_path: Path, data: bytes, kind: str, encoding: str
+) -> None:
     (tmp_path / "t").write_bytes(data)
     with pytest.raises(ConfigError, match=kind):
         read_offered_file(tmp_path / "t", encoding)

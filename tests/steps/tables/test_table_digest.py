@@ -58,7 +58,7 @@ def whole() -> Any:
     )
 
 
-def test_the_golden_vector() -> None:
+def test_digest_matches_golden_vector() -> None:
     said = compute_table_digest(whole())
     assert (said.size, said.digest) == (GOLDEN_SIZE, GOLDEN)
 
@@ -67,7 +67,7 @@ GOLDEN_SIZE = 727
 GOLDEN = "c2a7bf543bb5908f7879e020a8c6ba68c67bef612959024e4cb7cf4d57008f75"
 
 
-def test_the_example_of_the_page_is_right() -> None:
+def test_digest_matches_spec_example() -> None:
     text = PAGE.read_text(encoding="utf-8").partition("## Example")[2].partition("## 1.")[0]
     lines = re.findall(r"^    ((?:[0-9a-f]{2} ?)+)$", text, re.MULTILINE)
     table = pa.table({"n": pa.array([1, None, -2], pa.int16()), "s": pa.array(["a", None, "é"])})
@@ -126,7 +126,7 @@ PAGE_TYPES = {
 }
 
 
-def test_a_stranger_writes_the_same_form_by_the_page() -> None:
+def test_encoding_matches_independent_implementation_of_spec() -> None:
     assert b"".join(bytes(part) for part in iter_canonical_bytes(whole())) == written_by_the_page(whole())
 
 
@@ -164,7 +164,7 @@ def columns(draw: st.DrawFn, rows_min: int = 0) -> dict[str, Any]:
 
 @given(columns(), st.lists(st.integers(0, 20), max_size=4))
 @pytest.mark.slow
-def test_chunks_and_slices_make_no_difference(made: dict[str, Any], cuts: list[int]) -> None:
+def test_digest_ignores_chunking_and_slicing(made: dict[str, Any], cuts: list[int]) -> None:
     table = pa.table(made)
     ends = sorted({0, *(cut for cut in cuts if cut < len(table)), len(table)})
     pieces = [table.slice(start, end - start) for start, end in pairwise(ends)]
@@ -177,7 +177,7 @@ def test_chunks_and_slices_make_no_difference(made: dict[str, Any], cuts: list[i
     pa.array([1, 2, 3]), pa.array([1.5, 2.5, 3.5]), pa.array(["one", "two", "three"]), pa.array([True, True, True]),
     pa.array([decimal.Decimal(1), decimal.Decimal(2), decimal.Decimal(3)]), pa.array([dt.date(2024, 1, 1)] * 3),
 ])  # fmt: skip
-def test_what_lies_below_a_missing_value_makes_no_difference(cells: Any) -> None:
+def test_digest_ignores_buffer_contents_under_nulls(cells: Any) -> None:
     mask = pa.array([True, False, True]).buffers()[1]
     hidden = pa.Array.from_buffers(cells.type, len(cells), [mask, *cells.buffers()[1:]])
     assert hidden.null_count == 1
@@ -189,7 +189,7 @@ def test_what_lies_below_a_missing_value_makes_no_difference(cells: Any) -> None
 
 @pytest.mark.slow
 @given(columns(rows_min=1), st.data())
-def test_another_cell_another_digest(made: dict[str, Any], data: st.DataObject) -> None:
+def test_changing_cell_changes_digest(made: dict[str, Any], data: st.DataObject) -> None:
     table = pa.table(made)
     name = data.draw(st.sampled_from(sorted(made)))
     row = data.draw(st.integers(0, table.num_rows - 1))
@@ -213,7 +213,7 @@ def same(one: Any, other: Any, *, single: bool) -> bool:
 
 @pytest.mark.slow
 @given(columns(rows_min=2))
-def test_the_order_of_columns_and_rows_counts(made: dict[str, Any]) -> None:
+def test_digest_depends_on_column_and_row_order(made: dict[str, Any]) -> None:
     table = pa.table(made)
     turned = pa.table(dict(reversed(made.items())))
     assert (digest(turned) == digest(table)) == (len(made) == 1)
@@ -231,7 +231,7 @@ def test_the_order_of_columns_and_rows_counts(made: dict[str, Any]) -> None:
 
 @pytest.mark.slow
 @given(columns())
-def test_another_name_or_one_row_more_counts(made: dict[str, Any]) -> None:
+def test_renaming_columns_or_adding_row_changes_digest(made: dict[str, Any]) -> None:
     table = pa.table(made)
     assert digest(table.rename_columns([f"{name}_" for name in table.column_names])) != digest(table)
     longer = pa.concat_tables([table, pa.table({name: pa.nulls(1, c.type) for name, c in made.items()})])
@@ -245,7 +245,7 @@ def test_another_name_or_one_row_more_counts(made: dict[str, Any]) -> None:
     (pa.decimal128(9, 2), pa.decimal128(9, 3)), (pa.decimal128(9, 2), pa.decimal128(10, 2)),
     (pa.date32(), pa.int32()), (pa.time64("us"), pa.int64()),
 ])  # fmt: skip
-def test_another_type_another_digest(one: Any, other: Any) -> None:
+def test_changing_column_type_changes_digest(one: Any, other: Any) -> None:
     assert digest(pa.table({"a": pa.nulls(3, one)})) != digest(pa.table({"a": pa.nulls(3, other)}))
 
 
@@ -256,11 +256,11 @@ def texts(cast: Callable[[Any], Any]) -> Any:
 @pytest.mark.parametrize("cast", [
     lambda a: a.cast(pa.large_string()), lambda a: a.dictionary_encode(), lambda a: a.cast(pa.string_view()),
 ])  # fmt: skip
-def test_how_arrow_keeps_texts_makes_no_difference(cast: Callable[[Any], Any]) -> None:
+def test_digest_ignores_arrow_string_representation(cast: Callable[[Any], Any]) -> None:
     assert digest(texts(cast)) == digest(texts(lambda a: a))
 
 
-def test_a_zone_is_how_a_time_is_shown() -> None:
+def test_digest_ignores_display_time_zone() -> None:
     times = pa.array([0, None, 1_700_000_000_000_000], pa.timestamp("us", "UTC"))
     there = times.cast(pa.timestamp("us", "Europe/Zurich"))
     assert digest(pa.table({"a": there})) == digest(pa.table({"a": times}))
@@ -271,7 +271,7 @@ def test_a_zone_is_how_a_time_is_shown() -> None:
     pa.array([decimal.Decimal(1)], pa.decimal256(60, 2)), pa.array([1], pa.time64("ns")),
     pa.array([1], pa.timestamp("ns", "UTC")), pa.array([[("a", 1)]], pa.map_(pa.string(), pa.int64())),
 ])  # fmt: skip
-def test_what_has_no_form_is_refused(column: Any) -> None:
+def test_unsupported_column_types_are_refused(column: Any) -> None:
     with pytest.raises(UnwritableError) as caught:
         cast_to_canonical_types(pa.table({"a": column}))
     assert caught.value.cause.code == "column_not_writable"

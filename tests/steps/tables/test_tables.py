@@ -36,27 +36,27 @@ def rows_of(value: object, output: PermittedOutput) -> dict[str, list[Any]]:
     return table
 
 
-def test_columns_outside_of_the_extent_are_dropped() -> None:
+def test_columns_not_in_permit_are_dropped() -> None:
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
     found = restrict_table(frame, permitted(["c", "a", "absent"]))
     assert found.table.to_pydict() == {"a": [1], "c": [3]}
     assert found.columns_withheld == ("b",)
 
 
-def test_a_permit_for_all_declared_columns_covers_no_others() -> None:
+def test_permit_for_all_declared_columns_withholds_undeclared_ones() -> None:
     frame = pd.DataFrame({"a": [1], "undeclared": [2]})
     found = restrict_table(frame, permitted(["a"], everything=True, mode="execute"))
     assert found.columns_withheld == ("undeclared",)
 
 
-def test_where_no_permitted_column_is_there_nothing_is_written() -> None:
+def test_table_without_permitted_columns_is_refused() -> None:
     for output in (permitted(["z"]), permitted([])):
         with pytest.raises(UnwritableError) as raised:
             restrict_table(pd.DataFrame({"a": [1]}), output)
         assert raised.value.cause.code == "columns_none_permitted"
 
 
-def test_rows_with_low_or_missing_counts_are_left_out() -> None:
+def test_min_count_drops_rows_with_low_or_null_counts() -> None:
     least = CodedReason("min_count", {"column": "persons", "least": 5})
     frame = pd.DataFrame({"site": ["a", "b", "c", "d"], "persons": [7, 4, None, 5]})
     found = restrict_table(frame, permitted(["site"], least))
@@ -70,7 +70,7 @@ def test_rows_with_low_or_missing_counts_are_left_out() -> None:
             restrict_table(pa.table(wrong), permitted(["site"], least))
 
 
-def test_a_partition_without_rows_decides_on_no_type() -> None:
+def test_empty_partition_does_not_determine_column_types() -> None:
     """pandas keeps dates as Python objects too, and nothing tells them from texts if there are no rows."""
     dates = pd.DataFrame({"ward": ["a"], "day": [pd.Timestamp("2026-01-02").date()]})
     full, empty = pa.Table.from_pandas(dates), pa.Table.from_pandas(dates[:0])
@@ -78,7 +78,7 @@ def test_a_partition_without_rows_decides_on_no_type() -> None:
     assert concat_partition_tables([cast_null_columns_to_string(empty, {}), full]).equals(full)
 
 
-def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
+def test_row_removed_by_several_obligations_is_counted_once() -> None:
     """A wide table has a count in each column, and two rules can ask for different numbers in one column."""
     wide = pd.DataFrame({"site": ["a", "b", "c", "d"], "heart": [1, 2, 9, 30], "lung": [None, 12, 3, 40]})
     rules = [("heart", 5), ("lung", 5), ("heart", 10)]
@@ -92,7 +92,7 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
     )
 
 
-def test_groups_that_are_too_small_and_rows_without_one_are_left_out() -> None:
+def test_small_groups_and_rows_with_null_group_are_dropped() -> None:
     frame = pd.DataFrame({"site": [1.0, 1.0, 2.0, None, float("nan")], "n": [1, 2, 3, 4, 5]})
     found = restrict_table(frame, permitted(["n"], at_least("site", 2)))
     assert found.table.to_pydict() == {"n": [1, 2]}
@@ -108,7 +108,7 @@ SITES = st.lists(
 
 @pytest.mark.slow
 @given(SITES, st.integers(1, 4), st.integers(1, 4))
-def test_law_every_group_that_is_written_is_large_enough(
+def test_every_written_group_meets_minimum_size(
     pairs: list[tuple[str | None, str | None]], left: int, right: int
 ) -> None:
     frame = pd.DataFrame(
@@ -129,7 +129,7 @@ def test_law_every_group_that_is_written_is_large_enough(
 
 @pytest.mark.slow
 @given(SITES, st.integers(1, 4))
-def test_law_no_more_rows_are_left_out_than_must_be(
+def test_group_filter_drops_no_more_rows_than_necessary(
     pairs: list[tuple[str | None, str | None]], rows: int
 ) -> None:
     frame = pd.DataFrame({"site": pd.Series([one for one, _ in pairs], dtype=object), "n": range(len(pairs))})
@@ -138,7 +138,7 @@ def test_law_no_more_rows_are_left_out_than_must_be(
     assert kept == [n for n, site in enumerate(sites) if site is not None and sites.count(site) >= rows]
 
 
-def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() -> None:
+def test_withheld_values_do_not_leak_in_dictionaries_metadata_or_statistics() -> None:
     frame = pd.DataFrame(
         {
             "site": pd.Categorical(
@@ -164,7 +164,7 @@ def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() ->
     )
 
 
-def test_order_and_kind_of_categories_survive() -> None:
+def test_ordered_categorical_survives_restriction() -> None:
     kinds = pd.Categorical(["low", "high", "low", None], categories=["low", "mid", "high"], ordered=True)
     back = restrict_table(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
     assert list(back.cat.categories) == ["low", "high"]
@@ -172,7 +172,7 @@ def test_order_and_kind_of_categories_survive() -> None:
     assert back.tolist()[:3] == ["low", "high", "low"]
 
 
-def test_a_nested_dictionary_cannot_be_restricted() -> None:
+def test_nested_dictionary_cannot_be_restricted() -> None:
     nested = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
     with pytest.raises(UnwritableError, match="nested dictionary-encoded type"):
         restrict_table(pa.table({"n": nested}), permitted(["n"]))
@@ -183,7 +183,7 @@ FRAMES = st.lists(st.tuples(st.integers(), st.floats(allow_nan=False), st.text(m
 
 @pytest.mark.slow
 @given(FRAMES.filter(lambda rows: all(-(2**63) <= row[0] < 2**63 for row in rows)))
-def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, float, str]]) -> None:
+def test_serialization_is_deterministic_and_round_trips(rows: list[tuple[int, float, str]]) -> None:
     def frame() -> pd.DataFrame:
         return pd.DataFrame(
             {
@@ -204,7 +204,7 @@ def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, f
     pd.testing.assert_frame_equal(back, expected, check_dtype=bool(rows))
 
 
-def test_the_index_is_no_data_unless_it_has_a_name() -> None:
+def test_index_becomes_column_only_if_named() -> None:
     frame = pd.DataFrame({"a": [1, 2]}, index=[7, 9])
     assert rows_of(frame, FREE) == {"a": [1, 2]}
     assert rows_of(frame.rename_axis("patient"), FREE) == {"patient": [7, 9], "a": [1, 2]}
@@ -218,13 +218,13 @@ def test_the_index_is_no_data_unless_it_has_a_name() -> None:
         pa.table([[1], [2]], names=["a", "a"]),
     ],
 )
-def test_columns_need_names_of_their_own(frame: object) -> None:
+def test_duplicate_column_names_are_rejected(frame: object) -> None:
     for output in (FREE, permitted(["a"])):
         with pytest.raises(UnwritableError, match="both named"):
             restrict_table(frame, output)
 
 
-def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
+def test_unserializable_column_is_ignored_if_withheld() -> None:
     frame = pd.DataFrame({"a": [1, 2], "odd": [object(), object()]})
     assert rows_of(frame, permitted(["a"])) == {"a": [1, 2]}
     with pytest.raises(UnwritableError, match="Cannot write column"):
@@ -241,6 +241,6 @@ def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
         ("csv", b"\xff\xfe\x00"),
     ],
 )
-def test_bytes_that_are_no_table_are_an_error_with_a_name(form: FileFormat, data: bytes) -> None:
+def test_invalid_file_error_reports_expected_format(form: FileFormat, data: bytes) -> None:
     with pytest.raises(UnwritableError, match=f"(?i)not a valid {form} file"):
         parse_table(data, form, as_arrow=False)

@@ -131,7 +131,7 @@ def types_of(value: Any) -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
-def test_law_the_next_step_gets_the_values_that_were_returned(
+def test_values_round_trip_for_every_table_type_and_store(
     tmp_path: Path, store: str, *, thorough: bool
 ) -> None:
     for seed in range(8 if thorough else 1):
@@ -150,20 +150,20 @@ def test_law_the_next_step_gets_the_values_that_were_returned(
 
 
 @pytest.mark.slow
-def test_a_single_column_has_all_its_rows_in_csv(tmp_path: Path) -> None:
+def test_single_column_csv_keeps_all_rows(tmp_path: Path) -> None:
     for name, column in plain_columns(random.Random(1), 25).items():
         if name != "price":
             back = passed_on(pa.table({name: column}), "csv", tmp_path)
             assert cells(back) == cells(pa.table({name: column}))
 
 
-def test_categories_of_times_and_large_decimals_come_back_from_csv(tmp_path: Path) -> None:
+def test_datetime_categories_and_large_decimals_round_trip_through_csv(tmp_path: Path) -> None:
     for values in (pd.Categorical(pd.to_datetime(["2026-01-01", None])), [Decimal(10) ** 30, None]):
         frame = pd.DataFrame({"c": values})
         assert cells(passed_on(frame, "csv", tmp_path)) == cells(frame)
 
 
-def test_a_column_that_a_database_cannot_keep_is_named_with_a_cure(tmp_path: Path) -> None:
+def test_unsupported_duckdb_type_error_reports_column_and_fix(tmp_path: Path) -> None:
     for name, column in other_columns(random.Random(1), 9).items():
         if name != "bytes":
             with pytest.raises(
@@ -173,7 +173,7 @@ def test_a_column_that_a_database_cannot_keep_is_named_with_a_cure(tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_sparse_columns_come_back_dense(tmp_path: Path) -> None:
+def test_sparse_columns_are_read_back_as_dense(tmp_path: Path) -> None:
     frame = pd.DataFrame(
         {"n": pd.arrays.SparseArray([0, 0, 1]), "x": pd.arrays.SparseArray([1.5, None, None])}
     )
